@@ -8,5 +8,6 @@ logs a warning and continues.
 import os
 
 os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
-# gRPC's own resolver waits for a DNS server that is down, even if /etc/hosts has the name of etcd's member.
+# Use the system's resolver. gRPC's own resolver waits for a DNS server that is down, even if the name of the etcd
+# member is in /etc/hosts.
 os.environ.setdefault("GRPC_DNS_RESOLVER", "native")

@@ -1,4 +1,8 @@
-"""Short-lived child processes, which keep foreign servers and the libraries for them out of the manager."""
+"""Helpers for the manager's short-lived child processes, such as the notification sender and the ACME client.
+
+The children talk to third-party servers, which keeps those servers' responses and the client libraries out of the
+manager's process.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from typing import Any, Final
 from orch_support.interpreter import PYTHON_MODULE
 
 _NOBODY: Final = 65534
-#: Subclasses come first.
+#: The message for each type of network error. The first match wins, so subclasses come before their bases.
 _REASONS: Final = {
     ssl.SSLCertVerificationError: "its certificate is not trusted, has expired or is for another host",
     ssl.SSLError: "the TLS handshake failed",
@@ -29,10 +33,12 @@ _REASONS: Final = {
 
 
 async def run_child(module: str, request: bytes, **variables: str) -> tuple[int, bytes]:
-    """Runs a module with a request on its standard input, and returns its exit status and output.
+    """Runs a Python module as a child process, and returns its exit status and standard output.
 
-    The `variables` are added to its environment.
-    `Popen` uses vfork. The event loop would fork, which stalls a large manager and runs the fork handlers of gRPC.
+    The child reads `request` from its standard input, and `variables` are added to its environment.
+
+    This uses `Popen`, which calls vfork. The event loop's subprocess support would call fork, which stalls a large
+    manager and runs gRPC's fork handlers.
     """
     loop = asyncio.get_running_loop()
     ours, theirs = socket.socketpair()
@@ -49,27 +55,35 @@ async def run_child(module: str, request: bytes, **variables: str) -> tuple[int,
             while part := await loop.sock_recv(ours, 4096):
                 output += part
         finally:
-            process.kill()  # if it has closed its output, it is already exiting with its own status
+            process.kill()  # A child that has closed its output is already exiting, and keeps its own exit status.
             status = await asyncio.to_thread(process.wait)
     return status, output
 
 
 def prepare_child(timeout_ms: int, library: ModuleType) -> None:
-    """Limits the child's life and makes it nobody, unless only root can read the modules that are imported later."""
+    """Limits the lifetime and privileges of a child process. The child calls this when it starts.
+
+    The child exits after twice `timeout_ms`, or as soon as the manager is gone. It switches to the user nobody, unless
+    only root can read the standard library or `library`, whose modules it may still have to import.
+    """
     signal.alarm(2 * timeout_ms // 1000)  # in case the manager hangs
-    if authorities := ssl.get_default_verify_paths().cafile:  # the host's, not those that come with Requests
+    # Make Requests trust the host's CA certificates instead of its bundled ones.
+    if authorities := ssl.get_default_verify_paths().cafile:
         os.environ.setdefault("REQUESTS_CA_BUNDLE", authorities)
-    with suppress(OSError):  # a rootless manager may have no other user
+    with suppress(OSError):  # A rootless manager may have no other user to switch to.
         os.setgroups([])
         os.setgid(_NOBODY)
-        os.setresuid(_NOBODY, 0, 0)  # access(2) checks the real user
+        os.setresuid(_NOBODY, 0, 0)  # access(2) checks permissions against the real user ID.
         user = _NOBODY if all(os.access(module.__file__ or "", os.R_OK) for module in (os, library)) else 0
         os.setresuid(user, user, user)
     threading.Thread(target=_exit_with_manager, args=(sys.stdout.fileno(),), daemon=True).start()
 
 
 def _exit_with_manager(output: int) -> None:
-    """Waits until nobody can read the output. An order that continued would use up the CA's limits for nothing."""
+    """Exits the child process once the manager has closed its end of the child's output.
+
+    An ACME order that continued without a manager to receive the result would use up the CA's rate limits for nothing.
+    """
     poller = select.poll()
     poller.register(output, select.POLLHUP)
     poller.poll()
@@ -77,7 +91,11 @@ def _exit_with_manager(output: int) -> None:
 
 
 def network_reason(error: BaseException | None, more: Mapping[Any, str] | None = None) -> str:
-    """Returns what an exception or one of its causes says about the network, or an empty string."""
+    """Returns a readable message for the network error in an exception or its chain of causes.
+
+    The result is "" if there is no such error. `more` maps additional exception types to messages, and is checked
+    first.
+    """
     reasons = {**(more or {}), **_REASONS}
     while error is not None:
         for kind, text in reasons.items():

@@ -1,6 +1,6 @@
-"""What differs between the embedded datastore and etcd: their directories, and what only one of them does.
+"""Creates, opens and erases a manager's datastore, hiding the differences between embedded Raft and etcd.
 
-A state directory belongs to etcd if it names an external datastore.
+A state directory belongs to etcd if it names an external datastore, and otherwise to the embedded datastore.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from orch_raft.transport.interface import Transport
 from orch_raft.transport.service import RaftService
 from orch_rpc.authorization import current_call
 
-#: Creates the datastore for a store.
+#: A function that creates the datastore, given the store's state machine and an observer.
 DatastoreFactory = Callable[[StateMachine, Observer], Datastore]
 
 
 def new_raft_id() -> int:
-    """Returns the ID for a new member."""
+    """Returns a random, non-zero Raft ID for a new manager."""
     return random.SystemRandom().getrandbits(63) or 1
 
 
 def is_initialised(directory: Path) -> bool:
-    """Returns whether the directory belongs to a member of a cluster, or to a joining one."""
+    """Returns whether a state directory already belongs to a manager that is in a cluster or joining one."""
     return etcd_directory.is_initialised(directory) or storage.is_initialised(directory)
 
 
@@ -50,16 +50,16 @@ async def create_state(
     unlock_key: bytes | None = None,
     **backup: Any,
 ) -> None:
-    """Creates a single-member cluster, in etcd unless `spec` is empty.
+    """Creates the stored state of a cluster with one manager: in the embedded datastore, or in etcd.
 
     Args:
-        directory: the member's state directory.
-        member: the only member.
-        cluster_id: names the cluster to those who find its state in etcd.
-        spec: the external datastore.
+        directory: the manager's state directory.
+        member: the only manager.
+        cluster_id: stored in etcd, so that whoever finds the state there can tell which cluster it belongs to.
+        spec: how to reach etcd. If it is empty, the embedded datastore is used.
         overwrite: replace the state of a former cluster in etcd.
         unlock_key: encrypts the key file.
-        backup: `write_state`, `index` and `term`, as for `bootstrap_cluster`.
+        backup: `write_state`, `index` and `term` of a backup to restore, as for `bootstrap_cluster`.
 
     Raises:
         InvalidDatastore: the spec is not valid.
@@ -69,13 +69,17 @@ async def create_state(
         storage.bootstrap_cluster(directory, member, unlock_key=unlock_key, **backup)
         return
     access = provisioning.new_access(checked_spec(spec))
-    # The directory comes first, because it is easier to take back.
+    # Write the directory first, because that is easier to undo than a write to etcd.
     etcd_directory.write_directory(directory, access, member.raft_id, unlock_key)
     await provisioning.create_state(access, Membership((member,)), cluster_id=cluster_id, overwrite=overwrite, **backup)
 
 
 async def erase_state(directory: Path) -> None:
-    """Deletes the cluster's state from etcd. Raises `ExternalDatastoreError` with the command that does so later."""
+    """Deletes the cluster's state from etcd.
+
+    Raises:
+        ExternalDatastoreError: the deletion failed. The advice has the `etcdctl` command that deletes the state later.
+    """
     spec, member = etcd_directory.read_spec(directory), etcd_directory.read_member(directory)
     try:
         access = provisioning.new_access(spec)  # The real encryption key may be locked, and is not needed.
@@ -89,7 +93,7 @@ async def erase_state(directory: Path) -> None:
 
 
 def datastore_factory(directory: Path, transport: Transport | None, unlock_key: bytes | None) -> DatastoreFactory:
-    """Returns the function that creates the datastore to which the directory belongs."""
+    """Returns a factory for the datastore that a state directory is set up for: etcd or embedded Raft."""
     if etcd_directory.is_initialised(directory):
         return lambda machine, observer: EtcdDatastore(directory, machine, observer=observer, unlock_key=unlock_key)
     return lambda machine, observer: EmbeddedDatastore(
@@ -102,13 +106,16 @@ def _in_use(datastore: Datastore) -> Datastore:
 
 
 def datastore_access(datastore: Datastore) -> DatastoreAccess | None:
-    """Returns what another manager needs to read the state, or None if the datastore sends it the state itself."""
+    """Returns the settings and keys that another manager needs in order to read the state from etcd.
+
+    Returns None for the embedded datastore, which replicates the state to other managers itself.
+    """
     datastore = _in_use(datastore)
     return datastore.access if isinstance(datastore, EtcdDatastore) else None
 
 
 def replication_service(datastore: Datastore, transport: GrpcTransport) -> RaftService | None:
-    """Returns the receiver of the datastore's messages, or None if it sends none."""
+    """Returns the gRPC service that receives Raft messages from other managers, or None if the datastore is etcd."""
     datastore = _in_use(datastore)
     if not isinstance(datastore, EmbeddedDatastore):
         return None
@@ -116,13 +123,19 @@ def replication_service(datastore: Datastore, transport: GrpcTransport) -> RaftS
 
 
 def peer_node_id() -> str:
-    """Returns the directly connected node. Calls that ask for it are never forwarded, whatever they claim."""
+    """Returns the ID of the node at the other end of the current gRPC call's connection.
+
+    The calls that use this are never forwarded, so a caller's claim to be forwarding for someone else is ignored.
+    """
     caller = current_call().caller
     return caller.forwarded_by or caller.id
 
 
 async def rotate_encryption_key(datastore: Datastore) -> bool:
-    """Replaces the key that encrypts this manager's own copy of the state. Returns False if it has no such copy."""
+    """Rotates the key that encrypts this manager's local copy of the state.
+
+    Returns False without doing anything if the state is in etcd, where a manager has no local copy.
+    """
     datastore = _in_use(datastore)
     if isinstance(datastore, EmbeddedDatastore):
         await datastore.rotate_encryption_key()

@@ -26,7 +26,11 @@ def sees_datastore(caller: Caller) -> bool:
 
 
 def explain(problem: consensus_errors.ExternalDatastoreError, caller: Caller) -> tuple[str, str]:
-    """Returns the reason and the advice that a caller may see."""
+    """Returns the (reason, advice) to show a caller for an etcd error.
+
+    Managers and administrators get the details. Other callers get a generic message that reveals nothing about etcd's
+    setup.
+    """
     if sees_datastore(caller):
         return problem.reason, problem.advice
     reason = "etcd is full" if isinstance(problem, consensus_errors.DatastoreFull) else "the managers cannot use etcd"
@@ -34,13 +38,17 @@ def explain(problem: consensus_errors.ExternalDatastoreError, caller: Caller) ->
 
 
 def _is_trusted() -> bool:
-    """Returns whether an error goes to this manager's log, or to a caller who may learn about the datastore."""
+    """Returns whether the current error message may include details about the datastore.
+
+    That is the case outside an API call, where the error only goes to the log, and if the caller is a manager or an
+    administrator.
+    """
     return not current_call().method or sees_datastore(current_call().caller)
 
 
 @contextmanager
 def translate_errors(what: str) -> Iterator[None]:
-    """Translates the errors of a write or read barrier into API errors.
+    """A context manager that translates the errors of a store write or read barrier into API errors.
 
     Args:
         what: the first part of the message, such as "cannot deploy stack shop".

@@ -1,7 +1,8 @@
-"""Creates, restores or erases the state while no manager is running. orchd runs `python -m orch_manager.prepare ...`.
+"""Creates, restores or erases a manager's state while no manager is running.
 
-Standard input holds a serialised `DatastoreSpec`, which is empty for the embedded datastore. The program prints a JSON
-object: `node_id` and `cluster_id` after a restore, or `code` and `error` (as in a `CallError`) with exit status 1.
+orchd runs this as `python -m orch_manager.prepare ...`. Standard input has a serialised `DatastoreSpec`, which is empty
+for the embedded datastore. The process prints a JSON object: `node_id` and `cluster_id` after a restore, or `code` and
+`error` (as in a `CallError`) with exit status 1.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def _run(arguments: argparse.Namespace) -> dict[str, str]:
 
 
 def main() -> None:
-    """Performs the action named on the command line."""
+    """Runs the action named on the command line (init, restore or erase), and prints its result as JSON."""
     parser = argparse.ArgumentParser(prog="orch_manager.prepare", description="Prepares the state of a manager.")
     parser.add_argument("action", choices=_ACTIONS)
     parser.add_argument("--state-dir", type=Path, required=True, help="the manager's directory")

@@ -1,8 +1,8 @@
-"""Rebuilds a manager's state and identity from a backup, whichever datastore it came from.
+"""Rebuilds a manager's state and identity from a backup, whichever datastore the backup came from.
 
-The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, services,
-secrets and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former
-managers become workers until they are promoted again. After the loss of all hosts, a new node replaces all of them.
+The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, services, secrets
+and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former managers
+become workers until they are promoted again. If all hosts were lost, one new node replaces all the old nodes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from orch_rpc.identity import Identity
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The state and identity recovered from a backup."""
+    """The cluster state and the manager's TLS identity that were recovered from a backup."""
 
     #: The initial content of the store.
     objects: Sequence[StoreObject]
@@ -52,19 +52,19 @@ class Restored:
 
 
 def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = None, only_node: str = "") -> Restored:
-    """Builds the state and identity from a backup.
+    """Builds the cluster state and a new manager certificate from a backup, without writing anything.
 
     A backup of the previous feature release goes through the schema migration first.
 
     Args:
-        backup: the state.
-        now_unix_ms: the present time.
-        target: where the backup came from, unless that was a file.
-        only_node: the name of a new node that replaces all others. Empty keeps the nodes.
+        backup: the backup of the cluster's state.
+        now_unix_ms: the current time.
+        target: the backup target that the backup came from, or None if it came from a file.
+        only_node: the name of a new node that replaces all other nodes. Empty keeps the nodes.
 
     Raises:
         InvalidArgument: the backup is unreadable, incomplete, too old or too new.
-        FailedPrecondition: its cluster has no certificate authority.
+        FailedPrecondition: the backup's cluster has no certificate authority.
     """
     try:
         migrated = read_migrated(backup.data, now_unix_ms)
@@ -78,13 +78,14 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
     cluster = next((item for item in items if isinstance(item, Cluster)), None)
     if cluster is None:
         raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
-    cluster.ClearField("web_ui_sessions")  # some may have been ended since
-    rotate_tokens(cluster.root_ca, worker=True, manager=True)  # they may have leaked, and been rotated since
+    cluster.ClearField("web_ui_sessions")  # Some of these sessions may have been ended since the backup.
+    # The join tokens may have leaked, and been rotated, since the backup.
+    rotate_tokens(cluster.root_ca, worker=True, manager=True)
     for item in items:
         if isinstance(item, VolumeCopy):
             item.is_leased = False  # the original cluster may still renew the lease, or have lifted the fence
         if isinstance(item, VolumeCopy) and item.state == STALE:
-            item.state = DIVERGED  # the volume may have moved back since
+            item.state = DIVERGED  # The volume may have moved back to this node since the backup.
     state = _state_of(items)
     pause_backups(state, cluster, target, now_unix_ms)
     if only_node:
@@ -120,7 +121,7 @@ def _state_of(items: Sequence[StoreObject]) -> State:
 
 
 async def write(restored: Restored, state_dir: Path, address: str, spec: DatastoreSpec, *, overwrite: bool) -> None:
-    """Writes the state to the directory or to etcd. See `datastores.create_state`."""
+    """Writes a restored cluster state to the state directory or to etcd. See `datastores.create_state`."""
     await datastores.create_state(
         state_dir,
         Member(datastores.new_raft_id(), restored.node.id, address),

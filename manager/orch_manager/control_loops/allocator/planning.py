@@ -1,6 +1,6 @@
-"""Checks that subnets and static addresses are available before anything is written.
+"""Chooses subnets, and checks that a request's subnets and static addresses are available before it is stored.
 
-Concurrent deploys can still conflict in the allocator. Their tasks then wait and report the reason.
+Concurrent deploys can still conflict later, in the allocator. Their tasks then wait and report the reason.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _NOT_PROXIED: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCO
 
 
 def host_addresses(reader: StoreReader) -> list[str]:
-    """Returns the node addresses. A subnet that covered one would make that node unreachable."""
+    """Returns the IP addresses of all nodes. A subnet that covered a node's address would make the node unreachable."""
     texts = {text for node in reader.all(Node) for text in (node.status.address, node.description.data_path_address)}
     return sorted({str(subnet.network_address) for subnet in map(host_subnet, texts) if subnet})
 
@@ -61,14 +61,15 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
 def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
     """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
 
-    If routes cover all pools, those of the workers that cover the most are ignored, so that one compromised worker
-    cannot block all new networks. With the default pools, this fallback uses only the last pool.
+    If the nodes' routes cover all pools, the routes of the workers that cover the most addresses are ignored, so that
+    one compromised worker cannot block all new networks. With the default pools, this fallback uses only the last pool.
 
     Args:
         reader: the store.
-        version: 4 or 6.
+        version: the IP version, 4 or 6.
         used: the subnets of all networks.
-        preferred_length: a prefix length to try first. Longer ones follow, up to the cluster's usual length.
+        preferred_length: a prefix length to try first, or 0 for the cluster's usual length. Longer prefixes are tried
+            next, up to the usual length.
 
     Raises:
         AllocationError: no subnet is free. The message names a route that is in the way, if there is one.
@@ -95,7 +96,11 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
 
 
 def _without_widest_workers(nodes: Sequence[Node], pools: Sequence[str]) -> Iterator[Iterable[Subnet]]:
-    """Yields the routes of all nodes but the 1, 2, 4 and so on workers that cover the most of the pools."""
+    """Yields ever smaller sets of the nodes' IP routes, for a new subnet to avoid.
+
+    Each set leaves out the routes of more workers (1, 2, 4 and so on), starting with the workers whose routes cover the
+    most addresses of `pools`. The routes of managers are never left out.
+    """
     blocks = list(map(ipaddress.ip_network, pools))
     routes = nodes_by_route(nodes)
     covered = Counter({node.description.hostname or node.id: 0 for node in nodes if node.role != NODE_ROLE_MANAGER})
@@ -131,9 +136,9 @@ def _subnets_of(network: Network) -> list[Subnet]:
 
 
 def additional_pool(reader: StoreReader, network: Network) -> IpamPool | None:
-    """Returns another IPv4 subnet for a full network, if possible twice as large as its largest one.
+    """Returns another IPv4 subnet for a full network, if possible twice as large as the network's largest subnet.
 
-    The pool has no gateway, because the network keeps its first one. The result is None if the user chose the
+    The new pool has no gateway, because the network keeps its first gateway. The result is None if the user chose the
     network's subnet, or if no subnet is free.
     """
     if requested_pool(network.spec, IPV4).subnet:
@@ -158,7 +163,10 @@ def ip_versions(spec: NetworkSpec) -> list[int]:
 
 
 def requested_pool(spec: NetworkSpec, version: int) -> IpamPool:
-    """Returns the pool that a spec requests for an IP version. It is empty if the cluster chooses the subnet."""
+    """Returns the IPAM pool that a network's spec requests for an IP version.
+
+    The pool is empty if the spec leaves the choice of the subnet to the cluster.
+    """
     requested = (
         pool for pool in spec.ipam.pools if pool.subnet and ipaddress.ip_network(pool.subnet).version == version
     )
@@ -166,12 +174,15 @@ def requested_pool(spec: NetworkSpec, version: int) -> IpamPool:
 
 
 def static_addresses(attachment: NetworkAttachmentConfig) -> Iterable[str]:
-    """Returns the addresses that an attachment asks for."""
+    """Returns the static IPv4 and IPv6 addresses that a network attachment requests."""
     return filter(None, (attachment.ipv4_address, attachment.ipv6_address))
 
 
 class SubnetPlan:
-    """The subnets in use, plus those that a pending request would allocate."""
+    """A dry run of subnet allocation, which checks that all networks of a request can get a subnet.
+
+    It starts with the subnets in use, and `take` adds those of each new network. Nothing is stored.
+    """
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -179,7 +190,7 @@ class SubnetPlan:
         for network in reader.all(Network):
             stack = reader.get(Stack, network.stack_id)
             if network.pending_delete or (stack is not None and stack.pending_delete):
-                continue  # its subnets are about to be released, and a new network can wait for them
+                continue  # The network's subnets are about to be released, and a new network can wait for them.
             self._used += [(network.spec.annotations.name, subnet) for subnet in _subnets_of(network)]
 
     def take(self, spec: NetworkSpec) -> None:
@@ -239,7 +250,8 @@ def check_attachments(
     """Validates a service's network attachments. Takes the same arguments as `check_fixed_addresses`.
 
     Raises:
-        AllocationError: an address is unavailable, no node supports the networks, or ports or routes cannot work.
+        AllocationError: a static address is unavailable, no node supports the networks, or the service's published
+            ports or routes cannot reach its tasks through these networks.
     """
     check_fixed_addresses(reader, spec, networks, service_id, taken or TakenAddresses(reader))
     specs = [_network(reader, network.target, networks) for network in spec.task.networks]
@@ -257,7 +269,7 @@ def check_attachments(
         )
     if routed := [spec for spec in specs if spec not in direct]:
         _check_published(spec.endpoint.ports, min(routed, key=lambda network: network.internal))
-    # A bridge network ends at its node.
+    # A bridge network is local to each node, so routes can only use it in a cluster of one node.
     is_reachable = any(each.driver != "bridge" or len(reader.all(Node)) == 1 for each in routed)
     if specs and not is_reachable and routes_to_tasks(spec):
         raise AllocationError(
@@ -274,14 +286,14 @@ def _network(reader: StoreReader, network_id: str, planned: Mapping[str, Network
 def check_fixed_addresses(
     reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str, taken: TakenAddresses
 ) -> None:
-    """Checks that each static address is free, lies in its subnet and is used by a single task.
+    """Checks that each static address of a service is free, lies in its network's subnet and is used by a single task.
 
     Args:
         reader: the cluster state.
         spec: the service, with network IDs as targets.
         networks: the networks that the same request creates, by ID.
-        service_id: the service's ID, if it already exists.
-        taken: shared by the checks of one request.
+        service_id: the service's ID, or "" if it does not exist yet.
+        taken: the index of addresses in use, which the checks of one request share.
 
     Raises:
         AllocationError: an address is unavailable.
@@ -299,7 +311,8 @@ def check_fixed_addresses(
                 raise AllocationError(
                     f"address {address} is for one task, but the service has {most_tasks(spec)} replicas"
                 )
-            if not spec.task.HasField("standalone"):  # see `TakenAddresses.check_container`
+            # A standalone container is checked when it starts, by `TakenAddresses.check_container`.
+            if not spec.task.HasField("standalone"):
                 taken.check_free(text, attachment.target, service_id)
 
 
@@ -335,9 +348,10 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
 
 
 class TakenAddresses:
-    """The addresses that are in use, for any number of checks. Each network is indexed once.
+    """An index of the IP addresses that services and tasks use, for checking that static addresses are free.
 
-    The services named in `pruned` give up their static addresses.
+    Each network is indexed once, on first use. `pruned` names the services that the request removes, whose static
+    addresses count as free.
     """
 
     def __init__(self, reader: StoreReader, pruned: Collection[str] = ()) -> None:
@@ -351,19 +365,23 @@ class TakenAddresses:
         return set(host_addresses(self._reader))
 
     def check_free(self, address: str, network_id: str, service_id: str) -> None:
-        """Raises AllocationError unless a service can have a static address."""
+        """Raises AllocationError if a static address is a virtual IP on the network, or another service uses it."""
         for owner_id, use in self._by_network(network_id).get(address, ()):
             if not owner_id or owner_id != service_id:
                 raise AllocationError(f"address {address} is {use}")
 
     def check_container(self, spec: ServiceSpec, service_id: str) -> None:
-        """Raises AllocationError unless a standalone container can take its static addresses now."""
+        """Raises AllocationError if a standalone container cannot start because a static address is in use."""
         for attachment in spec.task.networks:
             for address in static_addresses(attachment):
                 self.check_free(address, attachment.target, service_id)
 
     def _index(self, network_id: str) -> dict[str, list[tuple[str, str]]]:
-        """Returns the uses of each address, with the ID of the service that may keep it."""
+        """Returns what each address of a network is used for, as {address: [(service ID, description of the use)]}.
+
+        The ID is that of the service which may keep using the address. It is "" for a virtual IP, which no service may
+        take as a static address.
+        """
         uses: list[tuple[str, str, str]] = []
         for service in self._reader.all(Service):
             name = service.spec.annotations.name

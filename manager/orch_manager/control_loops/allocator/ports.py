@@ -9,14 +9,15 @@ from orch_model.network.published_ports import ClusterPorts, host_port_of, proto
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
-#: The protocol, and the first and last number, from which a dynamic port is chosen.
+#: A range from which a dynamic port is chosen: (protocol, first port number, last port number).
 _Pool = tuple[PortProtocol.ValueType, int, int]
 
 
 class PortAllocations:
-    """The published ports of all services.
+    """Tracks the published ports of all services, and chooses dynamic ports.
 
-    Those of standalone containers only keep dynamic ports away. Admission finds their conflicts when they start.
+    The ports of standalone containers are recorded only so that they are not chosen as dynamic ports. Admission checks
+    a container's ports for conflicts when the container starts.
     """
 
     def __init__(self) -> None:
@@ -24,7 +25,7 @@ class PortAllocations:
         self._ports, self._container_ports = ClusterPorts(), ClusterPorts()
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
-        """Returns the ID of the service with a conflicting port, or an empty string."""
+        """Returns the ID of a service other than `besides` that publishes a conflicting port, or ""."""
         return self._ports.owner_of(port, besides)
 
     def reserve(self, service_id: str, ports: Sequence[PortConfig], *, is_container: bool = False) -> None:
@@ -51,14 +52,15 @@ class PortAllocations:
         """Allocates a service's published ports.
 
         Args:
-            service_id: the owner.
-            desired: the ports in its spec. Published port 0 requests a dynamic port.
-            current: its current ports, whose dynamic numbers are preserved.
-            is_container: the owner is a standalone container.
-            kept: its ports in `Service.routes_and_ports`. Another service of its stack may have them too.
+            service_id: the service that publishes the ports.
+            desired: the ports in the service's spec. Published port 0 requests a dynamic port.
+            current: the service's current ports, whose dynamic numbers are preserved.
+            is_container: whether the service is a standalone container, whose ports are not checked for conflicts here.
+            kept: the service's ports in `Service.routes_and_ports`. During a release, another service of its stack may
+                have them too.
 
         Returns:
-            The allocated ports, and the reason for a failure or an empty string.
+            The allocated ports and "", or an empty list and the reason for the failure.
         """
         named = {_protocol_and_number(port) for port in desired if port.published_port}
         retained: dict[tuple[int, int, int, str], list[int]] = {}
@@ -81,7 +83,8 @@ class PortAllocations:
                 if not port.published_port:
                     _, first, last = _pool(port)
                     return [], f"no port is left between {first} and {last}: specify a published port"
-                reserved.add(_protocol_and_number(port))  # pools may overlap
+                # Port ranges may overlap, so another range could offer the same number.
+                reserved.add(_protocol_and_number(port))
             elif not is_container and host_port_of(port) not in shared:
                 owner = self.owner_of(port, service_id)
                 if owner:
@@ -92,7 +95,7 @@ class PortAllocations:
         return result, ""
 
     def _free_numbers(self, pool: _Pool, service_id: str, reserved: Container[tuple[int, int]]) -> Iterator[int]:
-        """Yields the ports of a pool that no other service uses in any publishing mode."""
+        """Yields the port numbers in a range that are neither `reserved` nor published by another service."""
         protocol, first, last = pool
         for number in range(first, last + 1):
             candidate = PortConfig(protocol=protocol, published_port=number)

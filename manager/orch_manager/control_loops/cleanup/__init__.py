@@ -1,1 +1,1 @@
-"""Housekeeping loops for old tasks, removed objects, lost nodes and timestamps."""
+"""The garbage collection and housekeeping loops, for old tasks, removed objects, lost nodes and timestamps."""

@@ -13,7 +13,7 @@ from orch_proto.objects_pb2 import Node, NodeState, Task
 
 
 class OrphanMarker:
-    """The control loop that orphans the tasks of lost nodes."""
+    """The control loop that marks tasks as ORPHANED when their node was removed or has been down for a day."""
 
     def __init__(self) -> None:
         self._due_ms: dict[str, int] = {}
@@ -38,7 +38,7 @@ class OrphanMarker:
             self._lost.add(object_id)
 
     def has_work(self) -> bool:
-        """Returns whether a node was removed."""
+        """Returns whether a node was removed whose tasks have yet to be marked as orphaned."""
         return bool(self._lost)
 
     def step(self, transaction: Transaction) -> int | None:

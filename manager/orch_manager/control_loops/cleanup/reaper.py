@@ -19,7 +19,7 @@ from orch_model.services.restart import history_needed
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, RemovedContainers, Service, Task
 
-#: The most tasks, and the most slots, that a step looks at.
+#: The maximum number of queued tasks, and of queued slots, that one step processes.
 _VISITS_PER_STEP: Final = 200
 
 
@@ -30,11 +30,11 @@ class TaskReaper:
         self._candidates: dict[str, None] = {}
         self._slots: dict[tuple[str, Slot], None] = {}
         self._nodes: dict[str, None] = {}
-        #: When to delete each removed task whose node is down.
+        #: When to delete each removed task whose node is down, in Unix milliseconds, by task ID.
         self._due_ms: dict[str, int] = {}
 
     def reset(self, reader: StoreReader) -> None:
-        """Scans all tasks."""
+        """Rebuilds the queues of tasks and slots to clean up from all tasks in the store."""
         self.__init__()  # type: ignore[misc]  # reinitialises every field
         replay(self.observe, reader.all(Task))
         self._nodes = {record.id: None for record in reader.all(RemovedContainers)}
@@ -51,14 +51,14 @@ class TaskReaper:
             self._candidates.pop(object_id, None)
             self._due_ms.pop(object_id, None)
         elif kind is Node:
-            self._nodes[object_id] = None  # if it is down or removed, it no longer delays the removal of its tasks
+            self._nodes[object_id] = None  # A node that is down or removed no longer delays the deletion of its tasks.
 
     def has_work(self) -> bool:
         """Returns whether any task, slot or node is queued."""
         return bool(self._candidates or self._slots or self._nodes)
 
     def step(self, transaction: Transaction) -> int | None:
-        """Deletes queued tasks and trims queued slots."""
+        """Deletes the queued tasks that are no longer needed, and trims the task history of the queued slots."""
         now_ms = transaction.now_unix_ms
         self._candidates.update({task_id: None for task_id, at_ms in self._due_ms.items() if at_ms <= now_ms})
         on_nodes = (task for node_id in self._nodes for task in transaction.find(Task, node_id=node_id))
@@ -97,7 +97,7 @@ class TaskReaper:
             self._slots[task.service_id, slot_of(task)] = None
 
     def _is_deletable(self, transaction: Transaction, task: Task) -> bool:
-        """Returns whether a task can be deleted: there is nothing to stop, and it is not needed as history."""
+        """Returns whether a task can be deleted, because it has no container to stop and is not needed as history."""
         if task.status.state < task_states.ASSIGNED:
             return True
         if task.desired_state != task_states.REMOVE:
@@ -111,13 +111,18 @@ class TaskReaper:
         if task_states.node_is_up(node):
             self._due_ms.pop(task.id, None)
             return False
-        # If the node returns, it stops the task because its assignments no longer include it.
+        # The node is down, so the task is deleted after a timeout. If the node returns, it stops the task because its
+        # assignments no longer include it.
         now_ms = transaction.now_unix_ms
         return self._due_ms.setdefault(task.id, now_ms + defaults.UNREACHABLE_TASK_REMOVAL_MS) <= now_ms
 
 
 def _record_removal(transaction: Transaction, run: Task) -> None:
-    """Lets a node delete the files of a removed container, even if it first learns of that from another leader."""
+    """Adds a removed standalone container to its node's `RemovedContainers` record.
+
+    The record tells the node to delete the container's files, even if the node first learns of the removal from a later
+    leader.
+    """
     container = transaction.get(Service, run.service_id)
     is_removed = container is not None and container.pending_delete
     if not is_removed or transaction.get(Node, run.node_id) is None:
@@ -137,16 +142,19 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
     if limit < 0 or not ended:
         return
     limit = max(limit, history_needed(service.spec.task.restart))
-    kept = {run.number for run in service.job_status.runs}  # a scheduled job's history finds its logs by them
+    # A scheduled job's run history needs the tasks of these runs in order to find their logs.
+    kept = {run.number for run in service.job_status.runs}
     limit = max(limit, min(sum(task.spec_version in kept for task in ended), 100))
     ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
-    # A job's completion may be reported after the task was replaced. It must outlive the replacement.
+    # A job's task may report its completion after it was replaced. Sort it last, so that it is kept longer than its
+    # replacement.
     ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task), is_attempt(task)))
     # The last task records that the slot is done. Without it, the slot would run again.
     goes_on = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
     if not goes_on:
         limit = max(limit, 1)
-    # A node deletes the files of a container that has no task there, and the next run may not be assigned yet.
+    # Keep a standalone container's last assigned task. A node deletes the files of a container that has no task on it,
+    # and the task of the next run may not be assigned yet.
     anchor = task_states.last_placed(ended) if is_standalone(service) else None
     surplus = max(0, len(ended) - limit)
     for task in ended[:surplus]:

@@ -40,11 +40,12 @@ class RemovalLoop:
         self._dirty = False
         #: The IDs of the services that may be ready for deletion.
         self._services: dict[str, None] = {}
-        #: For each service that is being removed, the ID of one task that it had at the last look.
+        #: For each service that is being removed, the ID of one task that it still had at the last check.
         self._last_tasks: dict[str, str] = {}
-        #: For each marked object that the last scan has kept, the ID of one service or task that still needs it.
+        #: The IDs of the services and tasks that kept the last scan from deleting an object. A change to any of them
+        #: triggers another scan.
         self._dependent_ids: set[str] = set()
-        #: The names of the removed nodes whose copies of volumes have yet to be dealt with, by ID.
+        #: The names of the removed nodes whose volume copies have yet to be marked as lost or deleted, by node ID.
         self._removed_nodes: dict[str, str] = {}
 
     def reset(self, reader: StoreReader) -> None:
@@ -55,13 +56,14 @@ class RemovalLoop:
         self._removed_nodes = {key: key for key in sorted(data_nodes) if reader.get(Node, key) is None}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Schedules a scan when an object is marked for removal, or when what has kept one changes."""
+        """Schedules a scan when an object is marked for removal, or a service or task that used it changes."""
         self._dirty |= object_id in self._dependent_ids
         if isinstance(old, Task) and new is None:
             self._services[old.service_id] = None
         elif isinstance(new, Service) and new.pending_delete:
             self._services[object_id] = None
-        elif isinstance(new, Stack):  # a release may have left the history
+        # A new release may have pushed an old release out of the history, which frees its secrets and configs.
+        elif isinstance(new, Stack):
             self._dirty |= new.pending_delete or (isinstance(old, Stack) and new.current.number != old.current.number)
         elif isinstance(new, Network):
             self._dirty |= new.pending_delete or new.spec.ingress
@@ -75,7 +77,7 @@ class RemovalLoop:
         return bool(self._dirty or self._services or self._removed_nodes)
 
     def step(self, transaction: Transaction) -> int | None:
-        """Deletes the marked objects that are no longer in use."""
+        """Deletes the objects that are marked for removal and no longer in use."""
         for service_id in list(self._services):
             service = transaction.get(Service, service_id)
             if service is not None and service.pending_delete and not self._has_tasks(transaction, service_id):
@@ -102,7 +104,11 @@ class RemovalLoop:
         return None
 
     def _has_tasks(self, transaction: Transaction, service_id: str) -> bool:
-        """Remembers one task, so that a large service is not listed again for each task that is deleted."""
+        """Returns whether a service that is being removed still has any tasks.
+
+        The ID of one remaining task is cached, so that a large service is not listed again for each task that is
+        deleted.
+        """
         task = transaction.get(Task, self._last_tasks.pop(service_id, ""))
         if task is None:
             task = next(reversed(transaction.find(Task, service_id=service_id)), None)
@@ -111,7 +117,10 @@ class RemovalLoop:
         return task is not None
 
     def _mark_services(self, transaction: Transaction, services: list[Service]) -> None:
-        """Marks the services of a removed stack that did not fit into the transaction that began the removal."""
+        """Marks the remaining services of a removed stack for deletion.
+
+        These are the services that did not fit into the transaction that began the removal.
+        """
         for service in services:
             if service.pending_delete:
                 continue
@@ -123,7 +132,7 @@ class RemovalLoop:
             transaction.stage(edited)
 
     def _drop_copies(self, transaction: Transaction) -> None:
-        """Records the copies of volumes on removed nodes as lost, or forgets them."""
+        """Marks each volume copy on a removed node as lost, or deletes its record if the loss does not matter."""
         for node_id, name in self._removed_nodes.items():
             for copy in transaction.find(VolumeCopy, node_id=node_id):
                 if copy.state == LOST:
@@ -149,7 +158,10 @@ class RemovalLoop:
             self._dirty = True
 
     def _drop_unused(self, transaction: Transaction) -> None:
-        """Deletes marked networks, and replaced or pruned secrets and configs, unless they are used or kept."""
+        """Deletes the networks marked for removal and the replaced or pruned secrets and configs.
+
+        An object is kept while a service or task uses it, or while a rollback may need it.
+        """
         in_history = cache(partial(_ids_in_history, transaction))
         contents: list[Secret | Config] = [*transaction.all(Secret), *transaction.all(Config)]
         obsolete = filter(is_obsolete, contents)
@@ -161,12 +173,15 @@ class RemovalLoop:
             self._delete_unless_used(transaction, item, dependents.get(item.id))
 
     def _drop_ingress(self, transaction: Transaction) -> None:
-        """Releases the subnet of the ingress network once no service or task uses it."""
+        """Deletes the ingress network once no service or task uses it, which releases its subnet."""
         if (network := find_ingress(transaction)) is not None:
             self._delete_unless_used(transaction, network, _ingress_dependent(transaction))
 
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
-        """Deletes a stack with its logins, networks, secrets and configs. Volumes are kept: they hold user data."""
+        """Deletes a removed stack that has no services left, with its registry logins, networks, secrets and configs.
+
+        The stack's volumes are detached from it and kept, because they contain user data.
+        """
         if not _drop_logins(transaction, stack.id):
             self._dirty = True
             return
@@ -198,7 +213,10 @@ class RemovalLoop:
 
 
 def _leave_copies(transaction: Transaction, service: Service) -> bool:
-    """Takes a removed service off the copies of volumes that it shared. Returns whether they all fitted."""
+    """Removes a deleted service from the records of the volume copies that it shared with other services.
+
+    Returns False if the transaction is too full for all the changes.
+    """
     name = service.spec.annotations.name
     for copy in transaction.find(VolumeCopy, service_name=name):
         if (edited := without_service(copy, name)) != copy:
@@ -209,7 +227,10 @@ def _leave_copies(transaction: Transaction, service: Service) -> bool:
 
 
 def _mark_copies(transaction: Transaction, stack: Stack) -> bool:
-    """Notes on copies of volumes how a removed stack has declared them. Returns whether they all fitted."""
+    """Records on each volume copy how a removed stack declared the volume, so that this outlives the stack.
+
+    Returns False if the transaction is too full for all the changes.
+    """
     for copy in copies_left_by(transaction, stack):
         if not transaction.has_room():
             return False
@@ -218,7 +239,10 @@ def _mark_copies(transaction: Transaction, stack: Stack) -> bool:
 
 
 def _drop_logins(transaction: Transaction, owner_id: str) -> bool:
-    """Deletes the logins of a removed stack or service. Returns whether they all fitted."""
+    """Deletes the stored registry credentials of a removed stack or service.
+
+    Returns False if the transaction is too full for all the deletions.
+    """
     for login in transaction.find(Login, owner_id=owner_id):
         if not transaction.has_room():
             return False
@@ -227,7 +251,7 @@ def _drop_logins(transaction: Transaction, owner_id: str) -> bool:
 
 
 def _was_removed(item: Secret | Config) -> bool:
-    """Returns whether a user removed an object by name. It is then not kept for a rollback."""
+    """Returns whether a user removed a secret or config by name, in which case it is not kept for a rollback."""
     return item.spec.annotations.labels.get(PRUNED_LABEL, KEPT_FOR_ROLLBACK) != KEPT_FOR_ROLLBACK
 
 
@@ -237,7 +261,7 @@ def _ids_in_history(transaction: Transaction, stack_id: str) -> set[str]:
 
 
 def _unfinished(transaction: Transaction) -> Iterator[Task]:
-    """Yields the tasks that have not ended. The newest come first, because an update reaches them last."""
+    """Yields all tasks that have not ended, newest first, because a rolling update replaces the newest tasks last."""
     return filterfalse(task_states.is_terminal, reversed(transaction.all(Task)))
 
 
@@ -253,11 +277,15 @@ def _ingress_dependent(transaction: Transaction) -> str | None:
 
 
 def _dependents(transaction: Transaction, wanted: set[str], for_rollback: set[str]) -> dict[str, str]:
-    """Returns the ID of a service or task that needs each of these networks, secrets and configs, if there is one."""
+    """Finds out which of the `wanted` networks, secrets and configs are still needed.
+
+    Returns {object ID: ID of one service or task that needs the object}. The objects in `for_rollback` also count as
+    needed if a service's previous revision refers to them.
+    """
     dependents: dict[str, str] = {}
     for service in transaction.all(Service):
         previous = tolerate(service, used_ids, service.previous.spec) or set()
-        # A previous revision that can still get tasks keeps all that it uses.
+        # A previous revision that can still get tasks needs every object that it refers to.
         needed = previous if len(active_specs(service)) > 1 else previous & for_rollback
         needed |= kept_secret_ids(service)
         dependents |= dict.fromkeys(wanted & needed.union(tolerate(service, used_ids, service.spec) or ()), service.id)

@@ -56,26 +56,33 @@ class TimestampCorrector:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        #: The wall clock minus the monotonic one, as of the last correction. `_step_ms` measures from it.
+        #: The wall clock minus the monotonic clock, as of the last correction. `_step_ms` detects a clock step by
+        #: comparing against this offset.
         self._offset_ms = 0
         self._offset_ms = self._step_ms()
         self._check_future = False
         #: The earlier versions of objects that were written after a clock step but before its correction.
         self._before_step: dict[str, StoreObject | None] = {}
-        #: The objects of the current correction, with their uncorrected timestamps.
+        #: The objects that the current correction must rewrite, with their uncorrected timestamps.
         self._originals: list[StoreObject] = []
         self._done = 0
         self._correct: Callable[[int], int] = int
 
     def reset(self, reader: StoreReader) -> None:
-        """Restarts any correction in progress, as its last writes may be lost, and checks for future timestamps."""
+        """Checks the store for timestamps in the future, and restarts any timestamp correction that is in progress.
+
+        The correction starts again because its last writes may have been lost.
+        """
         self._done = 0
         latest_ms = self._clock.unix_ms() + defaults.CLOCK_TOLERANCE_MS
         getters = {kind: attrgetter("meta.updated_at_unix_ms", *paths) for kind, paths in _FIELDS.items()}
         self._check_future = any(max(getters[type(item)](item)) > latest_ms for item in _objects(reader))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Notes writes that overlap a clock step."""
+        """Tracks the writes that happen between a clock step and its correction, and watches for future timestamps.
+
+        The object's earlier version is saved, so that timestamps written with the new clock are not shifted again.
+        """
         if kind not in _FIELDS or new is None:
             return
         step_ms = self._step_ms()
@@ -89,7 +96,7 @@ class TimestampCorrector:
         return bool(self._originals or self._check_future or self._step_ms())
 
     def step(self, transaction: Transaction) -> int | None:
-        """Corrects as many objects as fit into the transaction."""
+        """Corrects the timestamps of as many objects as fit into the transaction."""
         if self._done == len(self._originals):
             self._plan(transaction)
         while self._done < len(self._originals) and transaction.has_room(1):
@@ -99,14 +106,19 @@ class TimestampCorrector:
         return None
 
     def _step_ms(self) -> int:
-        """Returns how far the wall clock has stepped since the last correction; 0 within the tolerance."""
+        """Returns how many milliseconds the wall clock has jumped since the last correction.
+
+        A difference within the clock tolerance counts as 0.
+        """
         step_ms = self._clock.unix_ms() - round(self._clock.monotonic_s() * 1000) - self._offset_ms
         return step_ms if abs(step_ms) > defaults.CLOCK_TOLERANCE_MS else 0
 
     def _was_read_after(self, step_ms: int, at_ms: int) -> bool:
-        """Returns whether a recent time was read after a step. A transaction keeps the time at which it began.
+        """Returns whether the recent timestamp `at_ms` was taken after the wall clock jumped by `step_ms`.
 
-        A time that is too old to tell gets the answer that lengthens its delay, never the one that shortens it.
+        A write after the jump can still carry a time from before it, because a transaction keeps the time at which it
+        began. If the timestamp is too old to tell, the answer is the one that lengthens the delays that depend on it,
+        never the one that shortens them.
         """
         age_ms = self._clock.unix_ms() - at_ms
         return age_ms >= 0 if step_ms < 0 else age_ms < step_ms / 2
@@ -116,7 +128,9 @@ class TimestampCorrector:
         self._done = 0
         if step_ms := self._step_ms():
             if not self._was_read_after(step_ms, transaction.now_unix_ms):
-                return  # the other loops still use the earlier time, so correct it in the next transaction
+                # This transaction began before the clock step and the other loops still use its time, so the correction
+                # waits for the next transaction.
+                return
             _log.warning("clock.stepped", step_ms=step_ms)
             self._offset_ms += step_ms
             # Staged writes still carry the time of their previous write, so some may be left in the future.
@@ -137,7 +151,11 @@ class TimestampCorrector:
         self._before_step.clear()
 
     def _rewrite(self, transaction: Transaction, original: StoreObject) -> None:
-        """Corrects the timestamps that are unchanged from `original`."""
+        """Stages a copy of an object with corrected timestamps.
+
+        Timestamps that differ from those in `original` were written after the correction was planned, and are left
+        alone.
+        """
         current = transaction.get(type(original), original.id)
         if current is None:
             return
@@ -145,7 +163,8 @@ class TimestampCorrector:
         for path, at_ms in _timestamps(original).items() & _timestamps(current).items():
             *parents, name = path.split(".")
             setattr(reduce(getattr, parents, edited), name, self._correct(at_ms))
-        # The end of a restart delay is rightly in the future, so it moves with the task's creation.
+        # The end of a restart delay is meant to be in the future, so it is shifted by as much as the task's creation
+        # time.
         if isinstance(edited, Task) and edited.not_before_unix_ms:
             edited.not_before_unix_ms += edited.meta.created_at_unix_ms - current.meta.created_at_unix_ms
         if edited != current:

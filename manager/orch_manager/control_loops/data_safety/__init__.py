@@ -1,1 +1,1 @@
-"""Answers whether every service can still run with its data. See docs/decisions/0099-lost-data.md."""
+"""Checks that each service can still run on the nodes that have its volumes. See docs/decisions/0099-lost-data.md."""

@@ -1,4 +1,7 @@
-"""Who depends on the copies of a node, for its drain or removal and for a transfer."""
+"""Finds the tasks and services that depend on a node's volume copies (its data for named local volumes).
+
+This is checked when a node is drained or removed, and when a volume is transferred to another node.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,17 @@ from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 def dependent_tasks(
     reader: StoreReader, volumes: Collection[str], node_id: str, *, with_hindered: bool = True
 ) -> list[Task]:
-    """Returns a task for each container or replica that needs a node's copies, with its service's latest placement.
+    """Returns one task for each standalone container or replica that needs the data of these volumes on a node.
 
-    The task of a replica that is not on the node now is only an example, and has no ID.
+    Each task has the latest placement rules of its service. A replica that has no task on the node now is represented
+    by an example task without an ID.
 
     Args:
         reader: the cluster state.
-        volumes: the names of the copies.
-        node_id: their node, which may have been removed.
-        with_hindered: also those that own none of the copies, and cannot or will not run there as things are.
+        volumes: the names of the volumes.
+        node_id: the node that has the data. It may have been removed.
+        with_hindered: whether to include replicas that own none of these copies, and that currently cannot or will not
+            run on the node.
     """
     names = frozenset(volumes)
     if not names:
@@ -37,7 +42,7 @@ def dependent_tasks(
         for task in _owners(reader, copy_on(reader, volume, node_id) or VolumeCopy(), skipped=found):
             found.setdefault((task.service_name, task.slot), task)
     tasks = list(found.values())
-    # One replica stands for all those of its service that would join it.
+    # Of a service's replicas that would use the same volumes, only one is returned.
     known = {(task.service_name, *local_volumes(task)) for task in tasks}
     survey = Survey(reader)
     revisions = (
@@ -72,7 +77,7 @@ def _tasks_on_node(reader: StoreReader, volumes: frozenset[str], node_id: str) -
 
 
 def _owners(reader: StoreReader, copy: VolumeCopy, skipped: Collection[tuple[str, int]] = ()) -> Iterator[Task]:
-    """Yields a task for each replica that a copy belongs to, if its service still mounts the volume."""
+    """Yields an example task for each replica that owns a volume copy, if its service still mounts the volume."""
     for entry in copy.replicas:
         for service in reader.find(Service, name=entry.service_name):
             for slot in entry.slots:
@@ -84,7 +89,11 @@ def _owners(reader: StoreReader, copy: VolumeCopy, skipped: Collection[tuple[str
 
 
 def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether the removal of a copy's node is a loss that stays on record, and that its tasks wait for."""
+    """Returns whether removing the node of a volume copy loses data that a service needs.
+
+    Such a copy stays on record as lost, and the tasks that mount the volume wait instead of starting with an empty
+    volume.
+    """
     if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
         return False
     if is_volume_protected(reader, copy.volume) or copy.standby.snapshot_id:
@@ -92,7 +101,8 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
     current = (each for each in copies_of(reader, copy.volume) if each.state == CURRENT and each.id != copy.id)
     others = [each for each in current if reader.get(Node, each.node_id)]
     if others:
-        # It is one of several separate copies, unless a service has all its replicas on this one.
+        # Other nodes have separate copies of the volume, so this is only a loss if a service has all its replicas on
+        # this copy.
         needing = _served_services(reader, copy)
         for other in others:
             if needing:
@@ -111,7 +121,10 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
 
 
 def _served_services(reader: StoreReader, copy: VolumeCopy) -> set[str]:
-    """Returns the IDs of the services whose replicas return to a copy. One that is scaled to 0 keeps its first."""
+    """Returns the IDs of the services that have a replica which will be scheduled back to this volume copy.
+
+    The first replica of a service counts even if the service is scaled to 0.
+    """
     found = set()
     for task in _owners(reader, copy):
         service = reader.get(Service, task.service_id)

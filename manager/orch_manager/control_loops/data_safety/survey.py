@@ -1,6 +1,7 @@
-"""Finds the data that each replica needs, and whether it can run there. The scheduler's own rules decide.
+"""Finds the volumes that each replica needs, and whether the replica can run on the nodes that have them.
 
-A replica counts even if it has no task now: an idle service wakes, a schedule comes due, and an autoscaler adds more.
+The survey applies the scheduler's own rules. A replica counts even if it has no task now, because an idle service may
+wake up, a scheduled job may come due, and an autoscaler may add replicas.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """Why a replica cannot run where one of its volumes is."""
+    """The reason why a replica cannot run on the node that has one of its volumes."""
 
     volume: str
-    #: Such as "volume shop_data is on node-1 (constraint node.hostname==node-2 not met)".
+    #: The explanation for the user, such as "volume shop_data is on node-1 (constraint node.hostname==node-2 not met)".
     why: str
     #: The command that brings the data to a node that is eligible for the replica. Empty if there is no such node.
     move: str = ""
@@ -45,35 +46,42 @@ class Obstacle:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A slot of a service, and its data."""
+    """The survey's result for one replica of a service: where its volumes are, and what keeps it from running there."""
 
-    #: An example of its next task, without an ID.
+    #: An example of the replica's next task, without an ID.
     task: Task
     affinity: Affinity
     obstacle: Obstacle | None
-    #: The volumes of which it may get a new, empty copy, while other replicas of its service have theirs.
+    #: The volumes of which this replica may get a new, empty copy instead of sharing the data of the service's other
+    #: replicas.
     separate: tuple[str, ...]
 
 
 def follows_data(service: Service) -> bool:
-    """Returns whether a service's tasks go where their volumes are."""
+    """Returns whether a service's tasks are scheduled onto the nodes that have their local volumes."""
     return not service.pending_delete and not is_global(service) and stays_with_volumes(service.spec.task)
 
 
 def serving_revisions(service: Service) -> list[Service]:
-    """Returns a service and, while its stable revision can still get tasks, the service as that revision has it."""
+    """Returns one `Service` for each revision of a service that can get tasks.
+
+    The first is the service itself. During a rollout, the second is the service as its stable revision defines it.
+    """
     return [service, without_new_revision(service)] if len(serving_specs(service)) > 1 else [service]
 
 
 def needs_its_data(service: Service) -> bool:
-    """Returns whether any revision that can get tasks `follows_data`. A new revision that does not may still fail."""
+    """Returns whether a service's tasks are tied to the nodes with their volumes, in any revision that can get tasks.
+
+    The stable revision counts too, because a new revision that needs no volumes may still fail.
+    """
     if not any(spec.task.container.mounts for spec in serving_specs(service)):
         return False
     return any(map(follows_data, serving_revisions(service)))
 
 
 def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
-    """Returns whether a slot has a task, or can get one without a change to its service's spec."""
+    """Returns whether a service's slot has a task, or can get a task without a change to the service's spec."""
     runs_once = (is_job(service) and not is_scheduled(service)) or service.has_completed or is_standalone(service)
     if not runs_once and slot <= most_slots(reader, service):
         return True
@@ -82,13 +90,16 @@ def may_run(reader: StoreReader, service: Service, slot: int) -> bool:
 
 
 def most_slots(reader: StoreReader, service: Service) -> int:
-    """Returns the highest slot that a service can use without a change to its spec or its main service's."""
+    """Returns the highest slot number that a service can use without a change to its spec.
+
+    For a sidecar, the spec of its pod's main service decides.
+    """
     main = pod_services(reader, service)[0]
     return main.spec.mode.replicated_job.total_completions or most_tasks(main.spec)
 
 
 def _most_per_node(service: Service) -> int:
-    """Returns how many replicas fit on one node, or 0 if there is no limit."""
+    """Returns the maximum number of a service's replicas that can run on one node, or 0 if there is no limit."""
     return 1 if any(host_ports(service.spec.endpoint.ports)) else service.spec.task.placement.max_replicas_per_node
 
 
@@ -101,27 +112,37 @@ def _numbers_in(volumes: frozenset[str]) -> set[int]:
 
 
 class Survey:
-    """The replicas and their data in one state, such as the one that a write would leave. It must not change."""
+    """Works out where the volumes of each replica are, and whether the replica can run there.
+
+    The survey reads one cluster state, which may be the state that a pending write would produce. It caches its
+    results, so that state must not change while the survey is in use.
+    """
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
-        #: For each volume that is loaded, the nodes with a current copy.
+        #: The IDs of the nodes with a current copy of each volume that has been looked up, by volume name.
         self._nodes_with_data: dict[str, set[str]] = {}
         self._suitable: dict[tuple[Requirements, ...], list[Node]] = {}
         self._numbers_in = cache(_numbers_in)
 
     def replicas(self, service: Service, volumes: Collection[str] = ()) -> Iterator[Replica]:
-        """Yields the replicas of a service that follows its data. One that is scaled to 0 still has its first.
+        """Yields each replica of a service, with the nodes that have its volumes and anything that keeps it from them.
+
+        Yields nothing for a service whose tasks are not tied to volumes. A service that is scaled to 0 still yields its
+        first replica.
 
         Args:
-            service: it need not be the stored one.
-            volumes: if given, replicas that mount none of these may be left out.
+            service: the service, which may differ from the stored version.
+            volumes: if given, replicas that mount none of these volumes may be left out.
         """
         if follows_data(service):
             yield from self._replicas(service, self._slots(service, volumes))
 
     def unsettled(self, service: Service, first_slot: int = 1) -> Iterator[Replica]:
-        """Works like `replicas` from a slot on, but may leave out those without an obstacle or a separate copy."""
+        """Yields the replicas from `first_slot` on that may be cut off from their volumes, or may get a separate copy.
+
+        This is a faster form of `replicas`, which skips most replicas that have neither problem.
+        """
         slots = self._slots(service, ())[first_slot - 1 :] if follows_data(service) else []
         if len(slots) > 1:
             others = set(slots).difference(self._settled(service, set(slots)))
@@ -129,7 +150,7 @@ class Survey:
         return self._replicas(service, slots)
 
     def _settled(self, service: Service, slots: set[int]) -> Iterator[int]:
-        """Yields the slots whose own copies are all on one node that is eligible for them. That is the usual case."""
+        """Yields the slots that already have all their volumes on one node where they may run (the usual case)."""
         name = service.spec.annotations.name
         owned: defaultdict[str, defaultdict[int, set[str]]] = defaultdict(lambda: defaultdict(set))
         for copy in self._reader.find(VolumeCopy, service_name=name):
@@ -148,7 +169,7 @@ class Survey:
                         yield slot
 
     def _starting_alone(self, service: Service, slots: set[int]) -> Iterator[int]:
-        """Yields the slots whose volumes all have names of their own, and do not exist yet."""
+        """Yields the slots whose volumes all have per-slot names and do not exist yet, so they need no data."""
         task = _example(service, 2)
         if set(local_volumes(task)).intersection(local_volumes(_example(service, 1))):
             return
@@ -207,12 +228,16 @@ class Survey:
         slots = range(1, max(1, most_slots(self._reader, service)) + 1)
         if is_named:
             return list(slots)
-        # A name that differs by slot contains the slot's number, so thousands of others need not be tried.
+        # A per-slot volume name contains the slot's number, so only the numbers in the names are tried, instead of
+        # thousands of slots.
         numbers = self._numbers_in(frozenset(volumes))
         return sorted(number for number in {1, *numbers} if number in slots)
 
     def _suitable_nodes(self, rules: tuple[Requirements, ...]) -> list[Node]:
-        """Returns the nodes that a pod may use. Those that accept tasks now come first."""
+        """Returns the nodes that meet the placement rules of all members of a pod.
+
+        Nodes that accept tasks now come first.
+        """
         if rules not in self._suitable:
             nodes = [info.node for key, info in self._nodes.infos.items() if not self._broken_rule(rules, key)]
             nodes.sort(key=lambda node: (task_states.unschedulable_reason(node), node.description.hostname))
@@ -223,7 +248,11 @@ class Survey:
         return next(filter(None, (broken_rule(each, self._nodes.infos[node_id]) for each in rules)), "")
 
     def _spreads(self, main: Service, rules: tuple[Requirements, ...]) -> bool:
-        """Returns whether replicas may end up on several nodes. Those that come or fit later may use new ones."""
+        """Returns whether the replicas of a service may end up on more than one node.
+
+        Replicas that an autoscaler adds later, or that wait because of a per-node limit, may also use nodes that have
+        not joined yet.
+        """
         if is_job(main):
             return False
         may_start_later = main.spec.HasField("autoscale") or _most_per_node(main) > 0
@@ -235,10 +264,11 @@ class Survey:
         if self._nodes.volumes.own_node(volume, task):
             return False
         if affinity.lost:
-            return True  # once the data is back, or given up
+            return True  # The replica gets its separate copy once the lost data has been restored or given up.
         data_nodes = dict(affinity.needs).get(volume)
         if data_nodes is None:
-            return not affinity.needs  # another volume keeps the replicas together
+            # If another volume already ties the replicas to a node, they share this volume too.
+            return not affinity.needs
         return 0 < _most_per_node(service) * len(self._nodes_with_data[volume]) < task.slot
 
     def _obstacle(self, affinity: Affinity, rules: tuple[Requirements, ...]) -> Obstacle | None:

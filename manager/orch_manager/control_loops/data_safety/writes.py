@@ -1,4 +1,7 @@
-"""What a change to services means for their data: the warnings of the write, and the wait of its rollout."""
+"""Checks whether a change to services would separate replicas from their volumes.
+
+The results are the warnings that a write returns, and the wait that blocks a rollout until a volume has been moved.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,11 @@ from orch_proto.objects_pb2 import WAIT_REASON_DATA, Service, Task, Wait
 
 
 def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[str]:
-    """Returns warnings about replicas that cannot run with their data after a write, or that get a separate copy.
+    """Returns warnings about replicas that a write would cut off from their volumes, or give a separate, empty copy.
 
     Args:
-        reader: the state before the write.
-        written: the objects that it creates or updates.
+        reader: the cluster state before the write.
+        written: the objects that the write creates or updates.
     """
     state = PendingState(reader)
     changed = []
@@ -45,7 +48,7 @@ def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[s
     for service in services.values():
         if needs_its_data(service) and not service.is_pending_removal:
             old = reader.get(Service, service.id) or Service()
-            # Scaling concerns only the slots that it adds.
+            # If the service is only scaled, only the added slots need to be checked.
             has_same_needs = _needs(reader, old) == _needs(state, service)
             first_slot = most_slots(reader, old) + 1 if has_same_needs else 1
             warnings += _warnings(before, after, old, service, first_slot)
@@ -53,7 +56,7 @@ def data_warnings(reader: StoreReader, written: Iterable[StoreObject]) -> list[s
 
 
 def _needs(reader: StoreReader, service: Service) -> list[object]:
-    """Returns the parts of a pod's specs that decide where its replicas and their data go."""
+    """Returns the parts of a pod's specs that decide on which nodes its replicas and volumes are placed."""
     specs = (member.spec for member in pod_services(reader, service))
     return [(spec.task, spec.annotations, spec.endpoint, spec.HasField("autoscale")) for spec in specs]
 
@@ -78,7 +81,11 @@ def _separate_copies(revisions: Iterable[Iterable[Replica]]) -> set[tuple[str, i
 
 
 def wait_for_data(reader: StoreReader, service: Service) -> Wait | None:
-    """Returns a wait if a rollout would take a replica of a service or its pod away from data that a move can bring."""
+    """Returns a `Wait` that blocks a rollout if the new revision cannot run on the node that has a replica's volume.
+
+    All members of the service's pod are checked. The wait's message names the `orch volume move` command that lets the
+    rollout continue. The result is None if nothing is in the way, or if no move would help.
+    """
     pod = pod_services(reader, service)
     earlier = PendingState(reader)
     for member in pod:

@@ -17,18 +17,22 @@ WINDOW_S: Final = defaults.TRAFFIC_RATE_WINDOW_MS / 1000
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The usage of a whole service. Unlike that of one replica, it does not depend on the count."""
+    """One measurement of a service's total CPU usage or request rate.
 
-    #: Monotonic.
+    Unlike the usage per replica, the total does not depend on the replica count.
+    """
+
+    #: When the sample was taken, in monotonic seconds.
     at_s: float
-    #: In multiples of the target: the replicas that it would keep exactly at the target.
+    #: The total usage divided by the per-replica target, which is the number of replicas that would be exactly at the
+    #: target.
     load: float
-    #: Why the real load may be higher, or an empty string.
+    #: Why the real load may be higher than measured, or "" if the sample is reliable.
     doubt: str = ""
 
 
 class Need(NamedTuple):
-    """A replica count, and when it was last needed."""
+    """A replica count that the load required, and the last time (in monotonic seconds) at which it did."""
 
     replicas: int
     at_s: float
@@ -36,27 +40,34 @@ class Need(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A replica count with its reason, and what the next decision needs to know."""
+    """The replica count that the autoscaler chose, its reason, and the history that the next decision needs."""
 
     replicas: int
     reason: str = ""
-    #: The samples of the last `WINDOW_S`.
+    #: The samples of the last `WINDOW_S` seconds.
     samples: tuple[Sample, ...] = ()
-    #: Each count that was needed during the scale-down delay, with the last time. The first is the highest and oldest.
+    #: Each replica count that was needed within the scale-down delay, and when it was last needed. The first entry is
+    #: the highest and oldest.
     needs: tuple[Need, ...] = ()
-    #: Since when `max` has not been enough.
+    #: Since when (in monotonic seconds) the load has needed more than `max` replicas, or infinity if `max` is enough.
     short_since_s: float = math.inf
 
 
 def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision:
-    """Grows to the count that meets the target, and shrinks to the highest count needed during the scale-down delay."""
+    """Returns the replica count for an autoscaled service, given a new load sample and the previous decision.
+
+    The service scales up at once to the count that meets the target. It scales down only to the highest count that was
+    needed within the scale-down delay.
+    """
     config = spec.autoscale
     count = spec.mode.replicated.replicas
     now_s = sample.at_s
-    if last is None or last.replicas != count:  # a count of unknown origin was needed just now
+    # The autoscaler did not choose this count, so treat it as needed just now, which starts the scale-down delay.
+    if last is None or last.replicas != count:
         last = Decision(count, needs=(Need(count, now_s),))
     samples = (*(each for each in last.samples if each.at_s > now_s - WINDOW_S), sample)
-    load = fmean(each.load for each in samples) if config.cpu_share else sample.load  # rates are averages already
+    # Request rates are already averaged over the window.
+    load = fmean(each.load for each in samples) if config.cpu_share else sample.load
     doubt = next((each.doubt for each in reversed(samples) if each.doubt), "")
     is_on_target = abs(load / count - 1) <= tolerance(config)
     need = count if is_on_target else math.ceil(round(load, 6))

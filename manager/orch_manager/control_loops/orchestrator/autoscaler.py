@@ -1,4 +1,7 @@
-"""Measures autoscaled services, and writes the counts that `autoscale_rule` decides. The orchestrator does the rest."""
+"""Measures the load of autoscaled services, and stores the replica counts that `autoscale_rule` decides.
+
+The orchestrator then creates or removes the tasks.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,8 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY
 
-#: A task counts for at most this many targets, so one that spins, or whose node lies, adds one replica at most.
+#: The cap on one task's CPU load, in multiples of the target. A task in a busy loop, or a node that reports false usage
+#: for it, can therefore add at most one replica.
 _MOST_PER_TASK: Final = 2.0
 _UNREPORTED: Final = "not all nodes have reported"
 
@@ -34,26 +38,29 @@ class Autoscaler:
     """The control loop that sets the replica counts of autoscaled services.
 
     Args:
-        traffic: what the nodes have reported.
+        traffic: the request rates and CPU usage that the nodes have reported.
         clock: the time source.
-        heartbeat_period_ms: returns how often they report.
+        heartbeat_period_ms: returns the interval at which the nodes report.
     """
 
     def __init__(self, traffic: TrafficTable, clock: Clock, heartbeat_period_ms: Callable[[], int]) -> None:
         self._traffic = traffic
         self._clock = clock
         self._heartbeat_period_ms = heartbeat_period_ms
-        #: The last decision for each autoscaled service.
+        #: The last decision for each autoscaled service, by service ID, or None before its first decision.
         self._last: dict[str, Decision | None] = {}
         self._due_s = math.inf
 
     def reset(self, reader: StoreReader) -> None:
-        """Finds the autoscaled services. A new leader has no samples, so it waits for their scale-down delays."""
+        """Finds the autoscaled services in the store, and schedules a round of decisions.
+
+        A new leader has no samples, so it scales a service down only after a full scale-down delay.
+        """
         self._last = {service.id: self._last.get(service.id) for service in filter(_is_active, reader.all(Service))}
         self._due_s = self._clock.monotonic_s()
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Forgets the samples of a service whose settings have changed."""
+        """Tracks which services are autoscaled, and discards a service's samples if its `autoscale` changes."""
         if isinstance(new, Service) and _is_active(new):
             if object_id not in self._last or (isinstance(old, Service) and old.spec.autoscale != new.spec.autoscale):
                 self._last[object_id] = None
@@ -66,7 +73,7 @@ class Autoscaler:
         return self._due_s <= self._clock.monotonic_s()
 
     def step(self, transaction: Transaction) -> int | None:
-        """Decides the counts of all autoscaled services once per interval."""
+        """Sets the replica counts of all autoscaled services, once per autoscaling interval."""
         now_s = self._clock.monotonic_s()
         if self._due_s <= now_s:
             self._due_s = now_s + defaults.AUTOSCALE_INTERVAL_MS / 1000 if self._last else math.inf
@@ -97,7 +104,9 @@ class Autoscaler:
             decision = self._last[service.id] = decide(service.spec, sample, self._last[service.id])
             if transaction.has_room():
                 _write(transaction, service, decision, now_s)
-            else:  # the next round must not take the old count for a user's change
+            # The new count was not stored. Remember the old count, so that the next round does not mistake it for a
+            # change by a user.
+            else:
                 self._last[service.id] = replace(decision, replicas=service.spec.mode.replicated.replicas)
 
         for service in services:
@@ -105,12 +114,17 @@ class Autoscaler:
         self._traffic.autoscaling = {key: last.reason for key, last in self._last.items() if last}
 
     def _cpu_load(self, service: Service, tasks: list[Task], since_s: float, now_ms: int) -> tuple[float, str]:
-        """Returns the load of the tasks that count, and why others do not."""
+        """Returns a service's CPU load, and the reason why some tasks were left out of it ("" if none was).
+
+        The load is the total over the serving tasks, in multiples of the per-replica target. Tasks that are warming up
+        or have no recent report are left out.
+        """
         load = 0.0
         gap = ""
         for task in filter(task_states.is_serving, tasks):
             warm_up_ms = max(defaults.AUTOSCALE_WARM_UP_MS, task.spec.container.healthcheck.start_period_ms)
-            if now_ms - task.running_since_unix_ms < warm_up_ms:  # or the cost of each start would call for another
+            # Without a warm-up, the CPU cost of starting a replica would trigger yet another replica.
+            if now_ms - task.running_since_unix_ms < warm_up_ms:
                 gap = "a replica has been warming up"
             elif (cores := self._traffic.cpu.cores(task, since_s)) is None:
                 gap = _UNREPORTED
@@ -125,7 +139,11 @@ def _is_active(service: Service) -> bool:
 
 
 def _doubt(service: Service, placed: list[Task]) -> str:
-    """Returns why a low usage would prove nothing, or an empty string. A task without a node is no reason."""
+    """Returns why a low measured load would not justify scaling a service down, or "" if it would.
+
+    The reasons are an unfinished update, or replicas that are unhealthy or not running. Tasks that have no node yet are
+    ignored.
+    """
     live = [task for task in placed if task_states.should_run(task)]
     if service.update_status.state in UNFINISHED:
         return "an update has not finished"
@@ -136,7 +154,11 @@ def _doubt(service: Service, placed: list[Task]) -> str:
 
 
 def _write(transaction: Transaction, service: Service, decision: Decision, now_s: float) -> None:
-    """Stores a new count, and whether `max` has been too low for the scale-down delay or enough for as long."""
+    """Stores the autoscaler's replica count in the service, and records whether the service needs more than `max`.
+
+    That flag is set once `max` has been too low for a whole scale-down delay, and cleared once `max` has been enough
+    for as long.
+    """
     config = service.spec.autoscale
     edited = copy_of(service)
     status = edited.autoscale

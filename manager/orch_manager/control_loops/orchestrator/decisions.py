@@ -23,9 +23,9 @@ class Create:
     not_before_ms: int = 0
     restart_count: int = 0
     stop_first_reason: str = ""
-    #: The task gets the service's previous revision instead of its latest one.
+    #: Whether the task gets the service's previous (stable) revision instead of its latest revision.
     is_stable: bool = False
-    #: The move that the task completes, which decides its node.
+    #: The rebalancing move that the task completes, which decides the task's node.
     move: TaskMove | None = None
     target_task_id: str = ""
 
@@ -42,7 +42,7 @@ class SetDesired:
 
 @dataclass(frozen=True, slots=True)
 class SetGracefulReplacement:
-    """An action that records whether a task runs only until another one can take over."""
+    """An action that marks or unmarks a task as running only until its replacement is ready to take over."""
 
     task: Task
     is_active: bool = True
@@ -50,21 +50,21 @@ class SetGracefulReplacement:
 
 @dataclass(frozen=True, slots=True)
 class SetLimits:
-    """An action that applies the service's current limits to a running task."""
+    """An action that applies the service's current resource limits to a running task, without replacing the task."""
 
     task: Task
 
 
 @dataclass(frozen=True, slots=True)
 class SetPlacement:
-    """An action that applies a new placement to a task whose node already satisfies it."""
+    """An action that copies the service's new placement rules into a task whose node already satisfies them."""
 
     task: Task
 
 
 @dataclass(frozen=True, slots=True)
 class SetMove:
-    """An action that changes a task's part in a rebalance."""
+    """An action that sets a task's `move` field, which records its part in rebalancing tasks across nodes."""
 
     task: Task
     move: TaskMove
@@ -72,7 +72,10 @@ class SetMove:
 
 @dataclass(frozen=True, slots=True)
 class ReplacePod:
-    """An action that asks for a new pod on behalf of a sidecar. Without a sidecar, it withdraws that request."""
+    """An action that marks the task of a pod's main service for replacement, because a sidecar needs a new pod.
+
+    An empty `sidecar` withdraws that request.
+    """
 
     task: Task
     sidecar: str
@@ -98,51 +101,55 @@ class Decisions:
         self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
 
     def stop(self, task: Task, reason: str) -> None:
-        """Shuts a task down."""
+        """Adds an action that sets a task's desired state to SHUTDOWN."""
         self.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
 
     def extend(self, other: Decisions) -> None:
-        """Adds the actions and the timer of other decisions."""
+        """Appends the actions of `other`, and keeps the earlier of the two wake-up times."""
         self.actions += other.actions
         if other.wake_ms is not None:
             self.wake_at(other.wake_ms)
 
     def filled_slots(self) -> set[Slot]:
-        """Returns the slots that get a new task."""
+        """Returns the slots for which these decisions create a task."""
         return {action.slot for action in self.actions if isinstance(action, Create)}
 
     def for_stable_revision(self) -> Decisions:
-        """Returns the same decisions, whose new tasks get the previous revision."""
+        """Returns a copy of these decisions in which every new task gets the service's previous (stable) revision."""
         actions = [replace(action, is_stable=True) if isinstance(action, Create) else action for action in self.actions]
         return Decisions(actions, self.wake_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceContext:
-    """The input to all decisions about one service."""
+    """The input to the orchestrator's decisions about one service: the service, its tasks, the nodes and the time."""
 
     service: Service
     tasks: Sequence[Task]
     nodes: Mapping[str, Node]
     now_ms: int
-    #: When this leader took over. Earlier time does not count against a task, because it may be due to clock skew.
+    #: When this manager became the leader, in Unix milliseconds. Time before that does not count towards a task's
+    #: timeouts, because it may be due to clock skew.
     leader_since_ms: int = 0
-    #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
+    #: Whether a memory quota applies. If so, changing the memory limit requires new tasks, because the scheduler
+    #: enforces the quota.
     has_memory_quota: bool = False
-    #: The slots that need no decision, and that `tasks` and a global service's `nodes` leave out (see `focus`).
+    #: The slots that need no decision, and that are therefore left out of `tasks` and of a global service's `nodes`
+    #: (see `focus`).
     resting: set[Slot] = field(default_factory=set)
-    #: How many of them have a task of the current revision that is known to work, or has completed a job.
+    #: How many of the `resting` slots have a task of the current revision that is known to work, or a job's task that
+    #: has completed.
     resting_done: int = 0
-    #: How many of them have an unfinished task of a job.
+    #: How many of the `resting` slots have an unfinished task of a job.
     resting_active: int = 0
     #: During the rollout of a pod's main service, the sidecars' tasks of the new revision, by slot.
     sidecar_tasks: Mapping[Slot, Sequence[Task]] = field(default_factory=dict)
-    #: How many empty slots to fill at most. The next round fills more.
+    #: The maximum number of empty slots to fill. The next reconciliation fills more.
     most_created: int = sys.maxsize
-    #: Returns how long the node with an ID has not been heard from.
+    #: Takes a node ID, and returns the number of seconds since that node's last heartbeat.
     silence_s: Callable[[str], int] = lambda _node_id: 0
 
     @property
     def heartbeats(self) -> Heartbeats:
-        """When each node was last heard from."""
+        """The time of each node's last heartbeat."""
         return Heartbeats(self.now_ms, self.silence_s)

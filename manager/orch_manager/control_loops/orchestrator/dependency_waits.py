@@ -1,6 +1,7 @@
-"""Ends the waits of services for their dependencies and data. `releases.dependencies` and `data_safety` decide.
+"""Tracks the services that wait for their dependencies or for a volume move, and ends those waits.
 
-A dependency may have thousands of tasks. So its readiness is cached, and only the slots that change are read again.
+The rules are in `releases.dependencies` and `data_safety`. A dependency may have thousands of tasks, so its readiness
+is cached, and only the slots that change are read again.
 """
 
 from __future__ import annotations
@@ -25,21 +26,23 @@ from orch_proto.objects_pb2 import WAIT_REASON_START, Node, Service, Task, Wait
 
 
 class DependencyWaits:
-    """Knows which services wait for which, and how ready the awaited ones are."""
+    """An index of the services that wait for a dependency or a volume, with a cache of each dependency's readiness."""
 
     def __init__(self) -> None:
-        #: The IDs of the waiting services with a dependency that has changed, in order.
+        #: The IDs of the waiting services that must be checked again because a dependency has changed, as an ordered
+        #: set.
         self.woken: dict[str, None] = {}
-        #: The IDs of the services that wait for others, by the name of each dependency.
+        #: The IDs of the waiting services, by the name of each service that they depend on.
         self._waiting: dict[str, dict[str, None]] = {}
         self._readiness: dict[str, dependencies.Readiness] = {}
         #: The IDs of the services that wait for the move of a volume.
         self._awaiting_data: dict[str, None] = {}
-        #: The IDs of the services whose rollout was found to stay with its data, until they change.
+        #: The IDs of the services whose rollout was found not to separate any replica from its volumes. An entry is
+        #: dropped when its service changes.
         self._near_data: set[str] = set()
 
     def add(self, service: Service) -> None:
-        """Notes what a service waits for, if it waits."""
+        """Adds a service to the index if it is waiting for its dependencies or for a volume."""
         if waits_for_data(service):
             self._awaiting_data[service.id] = None
         if is_waiting(service):
@@ -47,7 +50,7 @@ class DependencyWaits:
                 self._waiting.setdefault(dependency.service, {})[service.id] = None
 
     def remove(self, service: Service) -> None:
-        """Undoes `add`."""
+        """Removes a service from the index of waiting services."""
         self._awaiting_data.pop(service.id, None)
         for name in {item.service for item in service.spec.depends_on} & self._waiting.keys():
             self._waiting[name].pop(service.id, None)
@@ -55,26 +58,35 @@ class DependencyWaits:
                 del self._waiting[name]
 
     def wake_dependents(self, name: str) -> None:
-        """Adds the services that wait for the named one to `woken`."""
+        """Queues the services that wait for the service `name` to be checked again, by adding them to `woken`."""
         if name in self._waiting:
             self.woken.update(self._waiting[name])
 
     def wake_for_data(self) -> None:
-        """Adds the services that wait for a volume to `woken`, after a change to a copy or a node."""
+        """Queues all services that wait for a volume move to be checked again.
+
+        Called after a volume copy or a node has changed.
+        """
         self.woken.update(self._awaiting_data)
 
     def touch(self, service_id: str, slot: Slot) -> None:
-        """Notes that a task of a slot, or its node, has changed."""
+        """Marks a slot's cached readiness as stale, because one of its tasks or its node has changed."""
         if readiness := self._readiness.get(service_id):
             readiness.changed.add(slot)
 
     def forget_readiness(self, service_id: str) -> None:
-        """Makes the next check read all slots of a service."""
+        """Discards the cached readiness of a service, so that the next check reads all its slots.
+
+        This also discards the cached result of `block_for_data`.
+        """
         self._readiness.pop(service_id, None)
         self._near_data.discard(service_id)
 
     def block_for_data(self, transaction: Transaction, service: Service) -> None:
-        """Makes a rollout wait if it would take tasks away from their data, however it has begun."""
+        """Puts a running rollout into a wait if it would move a service's tasks away from their volumes.
+
+        This applies to every rollout, regardless of how it was started.
+        """
         if is_waiting(service) or service.update_status.state not in ROLLING or service.id in self._near_data:
             return
         found = _data_obstacle(transaction, service)
@@ -86,7 +98,7 @@ class DependencyWaits:
                 transaction.stage(dependencies.with_obstacle(member, found, transaction.now_unix_ms))
 
     def check(self, transaction: Transaction, service: Service) -> None:
-        """Updates or ends the wait of a service, and of its pod."""
+        """Checks what a waiting service and the rest of its pod still wait for, and updates or ends their wait."""
         members = waiting_together(transaction, service)
         find = partial(self._dependency, transaction)
         if is_stopped(members[0]):
@@ -101,7 +113,8 @@ class DependencyWaits:
         if dependencies.is_abandoned(members[0]):
             return
         found = sidecars.missing_target(transaction, members[0])
-        if found is None and not waits_for_data(members[0]):  # that wait comes after the dependencies
+        # A service that waits for a volume has already passed its dependencies.
+        if found is None and not waits_for_data(members[0]):
             found = pod_obstacle(transaction, members, find)
         if found is None:
             found = _data_obstacle(transaction, members[0])
@@ -119,7 +132,7 @@ class DependencyWaits:
         for slot in list(readiness.changed):
             tasks = transaction.find(Task, slot=(service.id, slot))
             if is_global(service) and not _counts_node(transaction, service, str(slot), tasks):
-                tasks = []  # they must not be counted in place of those of a node that counts
+                tasks = []  # Tasks on a node that does not count must not make up for missing tasks on nodes that do.
             readiness.record(service, slot, tasks)
         return service, readiness
 
@@ -132,7 +145,7 @@ def _data_obstacle(transaction: Transaction, service: Service) -> Wait | None:
 
 
 def _counts_node(transaction: Transaction, service: Service, node_id: str, tasks: Sequence[Task]) -> bool:
-    """Returns whether a node, which has these tasks, counts towards a global service."""
+    """Returns whether a node counts towards a global service's readiness, given the service's tasks there."""
     node = transaction.get(Node, node_id)
     nodes = {node_id: node} if node else {}
     return bool(global_nodes(ServiceContext(service, tasks, nodes, transaction.now_unix_ms)))

@@ -1,17 +1,18 @@
-"""Narrows the decisions about a service to the slots that may need one.
+"""Speeds up the reconciliation of large services by limiting it to the slots that may need a decision.
 
 When one task of 10,000 changes, reading them all again would make every status report as costly as a deploy. So the
-decisions see a sample, and only count the other slots. This is purely an optimisation: the sample must lead to the
-same decisions as all tasks, which tests/simulation/scale/test_scale_loops.py checks. If it may not, they get all tasks.
+decision functions get the tasks of a sample of the slots, and only a count of the other slots. This is purely an
+optimisation: the sample must lead to the same decisions as all tasks, which tests/simulation/scale/test_scale_loops.py
+checks. Whenever that is not certain, the decision functions get all tasks.
 
-A slot is *at rest* if it has one live task, on a node where that can stay, and `slots.decide` has no action or timer
-for it. It keeps its `_Group` until one of its tasks or its node changes. The sample has:
+A slot is *at rest* if it has one live task, that task can stay on its node, and `slots.decide` has no action or timer
+for the slot. The slot keeps its `_Group` until one of its tasks or its node changes. The sample contains:
 
 - every slot that is not at rest;
 - the first few queued slots, which provide an update's next batch and the timers;
 - one slot that is done, which shows that the service still serves.
 
-Of the slots at rest, a job's sample has only one that has failed, which the rollout status needs.
+A job's sample contains only one of the slots at rest: a slot that has failed, which the rollout status needs.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.rollout_status import has_lasted
 from orch_proto.objects_pb2 import Service, Task
 
-#: The queued slots that the context has while no update is replacing them.
+#: How many queued slots the sample includes while no update is replacing them.
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
 _BASIS: Final = (
@@ -59,9 +60,9 @@ _Sample = dict[Slot, Sequence[Task]]
 
 
 class _Group(enum.Enum):
-    """What the decisions need to know about a slot."""
+    """The category of a slot, which determines whether the orchestrator must read its tasks or only count the slot."""
 
-    #: Not at rest, so every decision looks at it.
+    #: The slot is not at rest, so it is included in every sample.
     CHANGED = enum.auto()
     #: At rest, but not done yet. What remains depends on the service:
     #:
@@ -69,52 +70,66 @@ class _Group(enum.Enum):
     #: - outside an update, its task must come up and last;
     #: - in a job, its task must complete.
     QUEUED = enum.auto()
-    #: It works, and an update has nothing to do there. In a job, it has completed.
+    #: The slot's task works, and no update needs to replace it. In a job, the task has completed.
     DONE = enum.auto()
     #: A job's slot that has failed permanently.
     FAILED = enum.auto()
-    #: It has nothing that could affect a decision, and is not counted.
+    #: The slot has nothing that could affect a decision, and is not counted.
     FORGOTTEN = enum.auto()
 
 
 def can_focus(service: Service) -> bool:
-    """Returns whether a service's slots are independent of each other."""
+    """Returns whether a service can be reconciled from a sample of its slots, because its slots are independent."""
     if is_waiting(service) or service.is_skipped or is_stopped(service) or stable_revision.changes_nodes(service):
         return False
     if is_pod_release(service) and service.update_status.state in ROLLING:
-        return False  # a sidecar can fail a slot whose own task is at rest
+        return False  # A sidecar can fail a slot even while the main service's task in that slot is at rest.
     return not (is_standalone(service) or is_scheduled(service) or sidecar_target(service.spec.task))
 
 
 def keeps_focus(old: Service, new: Service) -> bool:
-    """Returns whether the slots that were at rest before a change to their service still are."""
+    """Returns whether a service's `Focus` is still valid after the service has changed from `old` to `new`.
+
+    It is valid if no field has changed that decides whether a slot needs a decision.
+    """
     is_same = all(getattr(old, name) == getattr(new, name) for name in _BASIS)
     return is_same and is_waiting(old) == is_waiting(new)
 
 
 class Focus:
-    """The slots of one service, sorted by whether they are at rest. They all begin as changed."""
+    """Tracks which slots of one service need the orchestrator's attention, and which are at rest and can be skipped.
+
+    Every slot starts out as changed, so the first reconciliation reads them all.
+    """
 
     def __init__(self, slots: Iterable[Slot]) -> None:
         self._changed = set(slots)
         self._queued: set[Slot] = set()
         self._done: set[Slot] = set()
-        #: A job's slots that are at rest, but have failed permanently or more than once. The rollout status needs one.
+        #: A job's slots that are at rest, but have failed permanently or more than once. The sample includes one of
+        #: them for the rollout status.
         self._troubled: set[Slot] = set()
 
     @property
     def changed_count(self) -> int:
-        """How many slots are not known to be at rest."""
+        """The number of slots that have changed or still need a decision, and so must be read again."""
         return len(self._changed)
 
     def touch(self, slot: Slot) -> None:
-        """Notes that a task of a slot, or its node, has changed."""
+        """Marks a slot as changed, so that the next reconciliation reads it.
+
+        Called when its task or node has changed.
+        """
         for group in (self._queued, self._done, self._troubled):
             group.discard(slot)
         self._changed.add(slot)
 
     def narrow(self, context: ServiceContext, tasks_of: _TasksOf) -> ServiceContext | None:
-        """Adds the sample to a context without tasks. Returns None if the decisions need all tasks."""
+        """Returns a copy of `context` with the tasks of only those slots that the next decisions need.
+
+        `context` comes without tasks, and `tasks_of` returns the tasks of a slot. The result is None if a sample is not
+        enough, and the decisions need all the service's tasks.
+        """
         sample = self._sort_changed(context, tasks_of)
         if is_job(context.service):
             sample.update(_one_of(self._troubled, tasks_of))
@@ -125,12 +140,13 @@ class Focus:
         sample.update(self._first_queued(context, tasks_of))
         sample.update(_one_of(self._done, tasks_of))
         narrowed = self._with_sample(context, sample, done=max(0, len(self._done) - 1))
-        if has_canary(context.service):  # until the promotion, the queued slots already have the right revision
+        # Until the canary is promoted, the queued slots already have the right revision.
+        if has_canary(context.service):
             narrowed = replace(narrowed, resting_done=len(narrowed.resting))
         return narrowed if self._is_enough(narrowed) else None
 
     def _sort_changed(self, context: ServiceContext, tasks_of: _TasksOf) -> _Sample:
-        """Puts each slot that has changed into its group. Returns those that are not at rest."""
+        """Classifies each changed slot into its `_Group`, and returns the tasks of the slots not at rest."""
         changed = self._changed
         self._changed = set()
         unsettled: _Sample = {}
@@ -157,14 +173,14 @@ class Focus:
         return unsettled
 
     def _first_queued(self, context: ServiceContext, tasks_of: _TasksOf) -> _Sample:
-        """Returns the queued slots that the next decision may choose."""
+        """Returns the tasks of the first few queued slots, by slot. An update takes its next batch from these slots."""
         service = context.service
         limit = self._queued_needed(service)
         only_needs_time = service.update_status.state not in UNFINISHED
         first: _Sample = {}
         for slot in sorted(self._queued):
             tasks = tasks_of(slot)
-            # No change announces that a task has lasted, so that is noticed here.
+            # No store event says that a task has run long enough to count as working, so that is checked here.
             if only_needs_time and has_lasted(_live(tasks)[0], service, context.now_ms):
                 self._queued.remove(slot)
                 self._done.add(slot)
@@ -190,39 +206,42 @@ class Focus:
         resting = self._queued.union(self._done, self._troubled)
         resting.difference_update(sample)
         nodes = context.nodes
-        if is_global(context.service):  # a node whose task is left out would seem to need one
+        # Leave out the nodes of the omitted slots too, or those nodes would seem to need a task.
+        if is_global(context.service):
             nodes = {key: node for key in map(str, sample) if (node := context.nodes.get(key))}
         return replace(context, tasks=tasks, nodes=nodes, resting=resting, resting_done=done)
 
     def _is_enough(self, narrowed: ServiceContext) -> bool:
-        """Returns whether a sample leads to the same decisions as all tasks."""
+        """Returns whether the sample of slots in `narrowed` is sure to lead to the same decisions as all tasks."""
         service = narrowed.service
         state = service.update_status.state
         live = _live(narrowed.tasks)
         if _may_have_surplus(narrowed, live):
-            return False  # the choice of the tasks to stop compares all slots
+            return False  # Choosing which tasks to stop requires comparing all slots.
         if has_canary(service):
-            # The queued slots run the stable revision, and need no decision only while the rollout is paused or at its
-            # canaries. If they outnumber the canaries, those just take over some slots. Otherwise the canaries may run
-            # in addition, and `stable_revision.split` needs all tasks to reconcile the two revisions apart.
+            # The queued slots run the stable revision, and need no decision only while the rollout is paused or in its
+            # canary phase. If the queued slots outnumber the canaries, the canaries simply take over some of them.
+            # Otherwise the canaries may run in additional slots, and `stable_revision.split` needs all tasks to
+            # reconcile the two revisions separately.
             return is_paused_or_at_canaries(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if state in UNFINISHED:
-            return bool(self._queued) or state in PAUSED  # otherwise the update may be complete
+            return bool(self._queued) or state in PAUSED  # With no queued slot left, a running update may be complete.
         return self._is_enough_outside_update(service, live)
 
     def _is_enough_outside_update(self, service: Service, live: Sequence[Task]) -> bool:
         has_outdated = any(task.spec_version != service.spec_version or task_states.limits_error(task) for task in live)
         if has_outdated or _has_old_placement(service, live):
             return False  # `rolling_update` replaces such tasks outside an update too, and measures all slots for that
-        # A decision about a changed slot may ask whether another one serves, as `graceful_replacement` does before the
-        # last task leaves its node. A done slot in the sample answers that. Without one, the only slot that serves may
-        # be a queued one that is left out. That is harmless in a new service whose tasks all just need time.
+        # A decision about a changed slot may ask whether another slot serves, as `graceful_replacement` does before the
+        # last task leaves its node. A done slot in the sample answers that. Without a done slot, the only slot that
+        # serves may be a queued slot that was left out. That is harmless in a new service whose tasks all just need
+        # time.
         is_only_starting = not self._changed and not service.update_status.state
         return bool(self._done) or is_only_starting
 
 
 def _may_have_surplus(narrowed: ServiceContext, live: Sequence[Task]) -> bool:
-    """Returns whether a service scales down, or may have a new limit on its replicas per node."""
+    """Returns whether a service may have too many tasks, after scaling down or a change to its per-node limit."""
     service = narrowed.service
     occupied = {task.slot for task in narrowed.tasks if task.desired_state < task_states.REMOVE}
     if not is_global(service) and len(occupied) + len(narrowed.resting) > desired_replicas(service):
@@ -242,7 +261,10 @@ def _one_of(slots: set[Slot], tasks_of: _TasksOf) -> _Sample:
 
 
 def _group_in_service(slot: Slot, tasks: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
-    """Returns the group of a slot. `has_done` says whether another slot of the service is done."""
+    """Classifies a slot of a service that is not a job.
+
+    `has_done` says whether another of its slots is already DONE.
+    """
     live = _live(tasks)
     is_node = isinstance(slot, str)
     if is_node and not _is_eligible_node(slot, context):
@@ -257,7 +279,7 @@ def _group_in_service(slot: Slot, tasks: Sequence[Task], context: ServiceContext
 
 
 def _group_of_task(task: Task, history: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
-    """Returns the group of a slot whose only live task can rest."""
+    """Classifies a slot whose only live task needs no action or timer, apart from a possible update."""
     service = context.service
     if has_canary(service) or service.update_status.state in PAUSED:
         return _group_while_paused(task, context)
@@ -276,7 +298,8 @@ def _group_while_paused(task: Task, context: ServiceContext) -> _Group:
         return _Group.CHANGED
     if belongs_to(task, service.previous) and task.spec_version != service.spec_version:
         return _Group.QUEUED
-    return _Group.CHANGED if has_canary(service) else _Group.DONE  # a canary that is left out would be started again
+    # A canary must stay in the sample, or a second one would be started.
+    return _Group.CHANGED if has_canary(service) else _Group.DONE
 
 
 def _group_while_rolling(task: Task, history: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
@@ -287,9 +310,10 @@ def _group_while_rolling(task: Task, history: Sequence[Task], context: ServiceCo
     if task.spec_version != service.spec_version:
         return _Group.QUEUED
     if task.spec.placement != service.spec.task.placement:
-        # A task that may stay on its node gets the new placement at once, without waiting for its turn.
+        # A task that may stay on its node gets the new placement at once, without waiting for its batch.
         return _Group.CHANGED if _may_stay(task, context) else _Group.QUEUED
-    # A slot that is done tells the update that its first batch has passed.
+    # A DONE slot tells the update that its first batch has passed, so the first such slot must complete its monitoring
+    # period.
     has_passed = has_done or context.now_ms >= monitored_until_ms(task, service, context.heartbeats)
     return _Group.DONE if has_passed and not _is_in_delay(task, context) else _Group.CHANGED
 
@@ -313,7 +337,7 @@ def _group_in_job(slot: Slot, tasks: Sequence[Task], run: JobSlot | None, contex
 
 
 def _is_in_delay(task: Task, context: ServiceContext) -> bool:
-    """Returns whether the update's ``delay`` after a task has yet to end."""
+    """Returns whether the rolling update's `delay`, counted from the time this task came up, is still running."""
     return context.now_ms < update_progress.up_since_ms(task) + effective_config(context.service).delay_ms
 
 
@@ -327,7 +351,7 @@ def _may_stay(task: Task, context: ServiceContext) -> bool:
 
 
 def _is_given_up(tasks: Sequence[Task], service: Service) -> bool:
-    """Returns whether scaling down has removed a slot that will not be filled again, and that no longer counts."""
+    """Returns whether a slot was removed by scaling down and will not be filled again, so that it can be ignored."""
     is_removed = all(
         task.desired_state == task_states.REMOVE and task.status.state not in EXIT_STATES for task in tasks
     )
@@ -339,15 +363,15 @@ def _live(tasks: Iterable[Task]) -> list[Task]:
 
 
 def _can_rest(task: Task, context: ServiceContext) -> bool:
-    """Returns whether a live task needs neither an action nor a timer, apart from its update."""
+    """Returns whether the orchestrator needs no action and no timer for a live task, other than to update it."""
     if task.desired_state != task_states.RUNNING or task.status.state > task_states.RUNNING:
-        return False  # it has to be started or replaced
+        return False  # The task has to be started or replaced.
     if task.graceful_replacement_since_unix_ms or is_moving(task):
         return False
     if task_states.awaits_limits(task) or task_states.limits_error(task):
         return False
     placement = context.service.spec.task.placement
     if placement.max_replicas_per_node and task.spec.placement != placement:
-        return False  # whether it may stay depends on the other slots
+        return False  # Whether the task may stay on its node depends on the other slots.
     eviction = eviction_of(task, context)
     return not eviction.reason and not eviction.grace_end_ms

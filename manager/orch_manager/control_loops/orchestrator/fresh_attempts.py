@@ -1,6 +1,6 @@
-"""Ends the restart delays from before an evaluation.
+"""Cuts short the restart backoff of a service's tasks when a change to the service starts a new rollout evaluation.
 
-The cause of the earlier failures may be gone, so they must not decide the evaluation.
+The change may have removed the cause of the earlier failures, so their backoff must not decide the evaluation.
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ from orch_proto.objects_pb2 import Task
 
 
 def decide(context: ServiceContext) -> Decisions:
-    """Replaces the tasks that wait. Starting them would not do, because their nodes may have rejected them already."""
+    """Replaces each task whose restart delay began before the current rollout evaluation with a task that has no delay.
+
+    Simply starting the delayed task would not work, because its node may already have rejected it.
+    """
     service = context.service
     decisions = Decisions()
     if is_scheduled(service) or is_waiting(service) or service.update_status.state in PAUSED:
-        return decisions  # its tasks are not being evaluated
+        return decisions  # The service's tasks are not being evaluated.
     delayed = [task for task in context.tasks if _waits_since_before_evaluation(task, context)]
     if not delayed:
         return decisions
@@ -38,5 +41,6 @@ def decide(context: ServiceContext) -> Decisions:
 def _waits_since_before_evaluation(task: Task, context: ServiceContext) -> bool:
     if not task_states.is_delayed(task, context.now_ms) or not belongs_to(task, context.service):
         return False
-    # A task of this step has no time yet. An evaluation in the future, from a wrong clock, would end every delay.
+    # A task created in this step has no creation time yet. An evaluation that starts in the future, because of a wrong
+    # clock, would end every delay.
     return 0 < task.meta.created_at_unix_ms < context.service.evaluation.since_unix_ms <= context.now_ms

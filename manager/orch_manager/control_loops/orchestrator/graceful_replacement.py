@@ -1,7 +1,8 @@
 """Decides how long a task that is due to stop keeps serving. See docs/decisions/0055-graceful-replacement.md.
 
-A task in a graceful replacement keeps running, and getting traffic, until another task can take over. After the order
-to stop, it may serve a little longer for a proxy that has not noticed yet.
+In a graceful replacement, the old task keeps running and receiving traffic until another task can take over. After it
+is told to stop, it may serve a little longer for the sake of a polling proxy, such as Traefik, that has not noticed
+yet.
 """
 
 from __future__ import annotations
@@ -24,21 +25,24 @@ from orch_proto.types_pb2 import UpdateOrder
 
 
 def drains_start_first(context: ServiceContext) -> bool:
-    """Returns whether a task that must leave its node gets its replacement before it stops."""
+    """Returns whether the service starts a replacement before it stops a task that must leave its node.
+
+    That is the case if its update order is start-first.
+    """
     return context.service.spec.update.order == UpdateOrder.UPDATE_ORDER_START_FIRST
 
 
 def serving_tasks(context: ServiceContext) -> list[Task]:
-    """Returns the tasks that run, are meant to, and can be reached."""
+    """Returns the service's tasks that can take traffic: running, not told to stop, and on a node that is up."""
     serving = filter(task_states.is_serving, context.tasks)
     return [task for task in serving if task_states.node_is_up(context.nodes.get(task.node_id))]
 
 
 def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[Task]]) -> dict[str, int]:
-    """Returns the tasks that must leave their node but keep serving for now: by ID, the time at which that ends.
+    """Returns the tasks that must leave their node but keep serving for now, as {task ID: deadline in Unix ms}.
 
-    With start-first, each task waits for its replacement. With stop-first behind a polling proxy, the last one waits
-    until another slot serves again.
+    With start-first, each task waits for its replacement. With stop-first behind a polling proxy such as Traefik, the
+    last serving task waits until another slot serves again.
     """
     spec = context.service.spec
     starts_first = drains_start_first(context)
@@ -56,7 +60,7 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
     elif len(leaving) < len(serving):
         return {}  # another task keeps serving
     else:
-        # A task that is already waiting stays the one that waits.
+        # If a task is already waiting, choose that task again.
         last = max(leaving, key=lambda task: (task.graceful_replacement_since_unix_ms, task.slot))
         others = (tasks for slot, tasks in by_slot.items() if slot != last.slot)
         is_expected = any(
@@ -68,12 +72,16 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
 
 
 def _keeps_last_task(spec: ServiceSpec) -> bool:
-    """Returns whether one replica waits for another, so that a polling proxy never gets an empty list of addresses."""
+    """Returns whether a drain must keep the service's last serving task until another replica is up.
+
+    This applies to a service with several replicas behind a polling proxy such as Traefik, so that the proxy never gets
+    an empty list of addresses.
+    """
     return has_polling_proxy(spec.annotations.labels) and concurrent_tasks(spec) > 1
 
 
 def _may_come_up(context: ServiceContext, slot_tasks: Sequence[Task], waiting: Task) -> bool:
-    """Returns whether a slot can still get a running task while another task is waiting for that."""
+    """Returns whether a slot can still get a running task, so that the old task `waiting` should keep waiting."""
     newest = task_states.newest(slot_tasks)
     if newest is None or newest is waiting or not waiting.graceful_replacement_since_unix_ms:
         return True
@@ -85,14 +93,16 @@ def _may_come_up(context: ServiceContext, slot_tasks: Sequence[Task], waiting: T
 def _deadline_ms(context: ServiceContext, task: Task) -> int:
     since_ms = task.graceful_replacement_since_unix_ms or context.now_ms
     if context.nodes[task.node_id].description.stop_reason:
-        return since_ms + defaults.SHUTDOWN_REPLACEMENT_MS  # the node keeps the same time, whoever leads
+        # The node that is shutting down applies the same timeout, so a leader change does not extend it.
+        return since_ms + defaults.SHUTDOWN_REPLACEMENT_MS
     return max(since_ms, context.leader_since_ms) + progress_deadline_ms(context.service.spec.update)
 
 
 def delay_for_proxy(context: ServiceContext, decisions: Decisions) -> None:
-    """Lets the tasks that these decisions stop serve until a polling proxy has noticed.
+    """Marks the stop actions in `decisions` so that their tasks keep serving until a polling proxy has noticed.
 
-    If no task is left to route to, the delay would only prolong the outage.
+    This applies to services behind a proxy such as Traefik, which polls for the addresses of tasks. Nothing is marked
+    if no other task would be left to route to, because the delay would only prolong the outage.
     """
 
     def is_stop(action: Action) -> TypeGuard[SetDesired]:

@@ -1,7 +1,8 @@
-"""Decides when the runs of a scheduled job start and end. `jobs.py` creates their tasks.
+"""Decides when the runs of a scheduled (cron) job start and end. `jobs.py` creates their tasks.
 
-A run and the due time that it uses up are fields of the same service, so no leader can write one without the other.
-`Service.spec_version` is the number of the latest run. A change to the spec does not raise it, and so stops no task.
+A run and the due time that triggered it are recorded in the same service object, so they are written atomically.
+`Service.spec_version` is the number of the latest run. A change to the spec does not increase it, and therefore stops
+no task.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ _MINUTE_MS: Final = 60_000
 
 
 def decide(context: ServiceContext, timers: Decisions, *, is_paused: bool = False) -> Service:
-    """Returns a copy of a scheduled job with its runs brought up to date, and adds its deadlines to `timers`.
+    """Returns a copy of a scheduled job in which finished runs are ended and any run that is due is started.
 
-    While the cluster's schedules are paused after a restore, due times are skipped.
+    The job's next due time and the timeout of its current run are added to `timers`. If `is_paused` is set, because the
+    cluster's schedules are paused after a restore, due times are skipped.
     """
     service = copy_of(context.service)
     now_ms = context.now_ms
@@ -74,14 +76,18 @@ def decide(context: ServiceContext, timers: Decisions, *, is_paused: bool = Fals
 
 
 def _after_outage(at_ms: int, context: ServiceContext) -> int:
-    """Returns when to act on a deadline. If it passed during an outage, the nodes first get time to report."""
+    """Returns the time at which to act on a scheduled job's deadline, which is normally the deadline itself.
+
+    If the deadline passed well before this manager became the leader, the result is shortly after the election, so that
+    the nodes have time to report their tasks first.
+    """
     since_ms = context.leader_since_ms
     delay_ms = defaults.SCHEDULE_MAKE_UP_DELAY_MS
     return since_ms + delay_ms if at_ms < since_ms - delay_ms else at_ms
 
 
 def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> None:
-    """Starts a run of an editable scheduled job. It replaces the one in progress."""
+    """Starts a new run of a scheduled job, ending any run in progress. `service` is modified in place."""
     status = service.job_status
     if previous := active_run(service):
         _stop(service, previous, now_ms, objects.RUN_OUTCOME_REPLACED, f"run {previous.number + 1} has started")
@@ -91,7 +97,8 @@ def start_run(service: Service, now_ms: int, reason: str, due_ms: int = 0) -> No
     status.last_execution_unix_ms = now_ms
     status.runs.add(number=service.spec_version, reason=reason, due_unix_ms=due_ms, started_at_unix_ms=now_ms)
     _trim(service)
-    if not has_fallback(service):  # otherwise the wait is that of a new revision, and the run has the stable revision
+    # With a stable revision to fall back on, the run uses that revision, and `wait` belongs to the new revision.
+    if not has_fallback(service):
         start_waiting(service, now_ms)
 
 
@@ -100,7 +107,7 @@ def _is_run_waiting(service: Service) -> bool:
 
 
 def _evaluate(service: Service, run: JobRun, context: ServiceContext) -> None:
-    """Ends the run in progress if its tasks are done or its time is up."""
+    """Ends a scheduled job's current run if its tasks are done, it has timed out, or the job was suspended."""
     slots = current_run(service, context.tasks)
     now_ms = context.now_ms
     is_working = any(slot.state is SlotState.ACTIVE for slot in slots.values()) or any(jobs.due_slots(context, slots))
@@ -113,7 +120,8 @@ def _evaluate(service: Service, run: JobRun, context: ServiceContext) -> None:
         _end(service, run, now_ms)
         if slots and all(task_states.is_terminal(slot.task) for slot in slots.values()):
             ended_ms = max(slot.task.status.timestamp_unix_ms for slot in slots.values())
-            run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))  # there may have been no leader
+            # The tasks may have ended while there was no leader, and the time since then is not part of the run.
+            run.duration_ms = max(0, run.duration_ms - max(0, now_ms - ended_ms))
     elif timeout_ms and now_ms >= _after_outage(service.job_status.last_execution_unix_ms + timeout_ms, context):
         reason = f"its limit is {as_duration(timeout_ms)}"
         if _is_run_waiting(service):
@@ -152,7 +160,11 @@ def _skip_due_times(service: Service, now_ms: int) -> None:
 
 
 def _handle_due_times(service: Service, now_ms: int) -> None:
-    """Acts on the latest due time that has come, and reports the earlier ones as missed."""
+    """Handles the due times of a scheduled job that have passed.
+
+    The latest due time starts a run, or is queued or skipped as the overlap policy says. Any earlier due times are
+    recorded as missed.
+    """
     status = service.job_status
     schedule = service.spec.schedule
     first_ms = status.next_due_unix_ms
@@ -176,20 +188,24 @@ def _handle_due_times(service: Service, now_ms: int) -> None:
     else:
         _pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, f"run {previous.number} had not ended")
     if due_ms > first_ms:
-        status.trouble_iteration = service.spec_version  # the run that makes up does not hide the gap
+        # The success of the catch-up run must not clear the report of the missed runs.
+        status.trouble_iteration = service.spec_version
 
 
 def _use_up(status: JobStatus, after_ms: int, due_ms: int) -> bool:
-    """Records that the clock has gone from `after_ms` to a due time. Returns False if it has been there before.
+    """Records that the schedule has covered the time from `after_ms` to `due_ms`.
 
-    A clock that is set back must not repeat a run. The spans are stored as one sorted list: start, end, start, end.
+    Returns False if `due_ms` was already covered, which happens when the clock is set back and must not repeat a run.
+    The covered spans are stored as one sorted list: start, end, start, end.
     """
     bounds = list(status.used_spans_unix_ms)
     is_new = bisect_left(bounds, due_ms) % 2 == 0  # an odd position is inside a span
     low, high = bisect_left(bounds, after_ms), bisect_right(bounds, due_ms)
-    # The new span swallows the bounds within it. Its own are needed only where they lie outside every span.
+    # Merge the new span with the spans that it overlaps. Its start and end are only needed where they lie outside every
+    # existing span.
     bounds[low:high] = [at_ms for at_ms, position in ((after_ms, low), (due_ms, high)) if position % 2 == 0]
-    if len(bounds) > 2 * defaults.SCHEDULE_USED_SPANS:  # close the shortest gap, so that nothing is forgotten
+    # There are too many spans, so merge the two closest. Dropping a span would forget times that were covered.
+    if len(bounds) > 2 * defaults.SCHEDULE_USED_SPANS:
         gap = min(range(1, len(bounds) - 1, 2), key=lambda end: bounds[end + 1] - bounds[end])
         del bounds[gap : gap + 2]
     status.used_spans_unix_ms[:] = bounds
@@ -197,7 +213,10 @@ def _use_up(status: JobStatus, after_ms: int, due_ms: int) -> bool:
 
 
 def _pass_over(service: Service, outcome: RunOutcome.ValueType, first_ms: int, last_ms: int, reason: str) -> JobRun:
-    """Records due times that get no run. Consecutive ones with the same reason share an entry."""
+    """Adds skipped or missed due times to a job's run history, and returns the history entry.
+
+    Consecutive due times with the same outcome and reason share one entry.
+    """
     runs = service.job_status.runs
     if not runs or (runs[-1].outcome, runs[-1].reason) != (outcome, reason):
         runs.add(outcome=outcome, reason=reason, due_unix_ms=first_ms)
@@ -218,6 +237,9 @@ def _next_due_ms(schedule: ScheduleConfig, after_ms: int) -> int:
 
 
 def _last_due_ms(schedule: ScheduleConfig, first_ms: int, until_ms: int) -> int:
-    """Returns the latest due time from `first_ms` to `until_ms`. Bisection makes a gap of a year cost 20 look-ups."""
+    """Returns the schedule's latest due time between `first_ms` and `until_ms`, inclusive.
+
+    It uses a binary search, so a gap of a year costs about 20 look-ups.
+    """
     minutes = range(first_ms, until_ms + 1, _MINUTE_MS)
     return minutes[bisect_right(minutes, until_ms, key=lambda at_ms: _next_due_ms(schedule, at_ms))]

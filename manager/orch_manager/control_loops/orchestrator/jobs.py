@@ -29,7 +29,10 @@ from orch_proto.objects_pb2 import Service, Task
 
 
 def is_in_progress(service: Service, tasks: Iterable[Task]) -> bool:
-    """Returns whether a new run would interrupt work: a task has started, or awaits its first attempt."""
+    """Returns whether a job is in the middle of a run, which a new run would interrupt.
+
+    That is the case if the job is waiting to start, or if one of its tasks has started or awaits its first attempt.
+    """
     return is_waiting(service) or any(
         slot.state is SlotState.ACTIVE
         and (slot.task.status.state >= task_states.STARTING or not slot.task.restart_count)
@@ -38,14 +41,14 @@ def is_in_progress(service: Service, tasks: Iterable[Task]) -> bool:
 
 
 def counted_nodes(context: ServiceContext) -> set[str]:
-    """Returns the IDs of a global job's nodes: those that are eligible or already have a task or result."""
+    """Returns the IDs of the nodes that count towards a global job: eligible, or already with a task or result."""
     run = current_run(context.service, context.tasks)
     started = {slot.task.node_id for slot in run.values() if slot.state is not SlotState.RETRY}
     return started.union(eligible_nodes(context.service, context.nodes))
 
 
 def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[Slot]:
-    """Returns the slots that need a first attempt or a retry, in start order."""
+    """Returns the slots of a job that need a first attempt or a retry, in the order in which to start them."""
     service = context.service
     if is_between_runs(service):
         return iter(())
@@ -57,7 +60,10 @@ def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> Iterator[
 
 
 def decide(context: ServiceContext) -> Decisions:
-    """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
+    """Returns the actions that stop, start, create or retry a job's tasks.
+
+    If any task must be stopped, only the stops are returned, and the next reconciliation fills the slots.
+    """
     service = context.service
     has_waiting_revision = has_fallback(service) and is_waiting(service)
     if is_scheduled(service) and has_waiting_revision:  # the schedule continues with the stable revision
@@ -89,12 +95,13 @@ def _decide(context: ServiceContext) -> Decisions:
 
 
 def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContext, decisions: Decisions) -> str:
-    """Returns why a live task must be shut down, or an empty string."""
+    """Returns why a job's live task must be shut down, or "" if it stays. May add a timer to `decisions`."""
     if reason := _outdated_reason(task, context.service):
         return reason
     if not is_active(task):
         if task_states.is_delayed(task, context.now_ms):
-            # It was rejected during its restart delay. The delay still applies, or retries would spin.
+            # The task was rejected during its restart delay. The delay still applies, or retries would run in a busy
+            # loop.
             decisions.wake_at(task.not_before_unix_ms)
             return ""
         return "ended"
@@ -114,7 +121,7 @@ def _outdated_reason(task: Task, service: Service) -> str:
             if run.number == task.spec_version:
                 return describe_run(run)
         return "the job has a schedule now"
-    # It may be waiting for a node that only its old spec needs.
+    # A pending task with an old spec is replaced, because it may be waiting for a node that only the old spec needs.
     is_pending = is_scheduled(service) and task.status.state < task_states.ASSIGNED
     return "the job has changed" if is_pending and task.spec != task_states.task_spec(service) else ""
 

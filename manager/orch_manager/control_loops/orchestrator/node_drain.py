@@ -22,11 +22,11 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
 
 class Eviction(NamedTuple):
-    """Whether a task must leave its node."""
+    """The result of `eviction_of`: whether a task must leave its node now, after a grace period, or not at all."""
 
-    #: Why it must leave now, or an empty string.
+    #: Why the task must leave its node now, or "" if it need not.
     reason: str = ""
-    #: When it must leave if its node stays down, or 0.
+    #: When the task must leave if its node stays down, in Unix milliseconds, or 0 if no grace period is running.
     grace_end_ms: int = 0
 
 
@@ -45,7 +45,8 @@ def _eviction_from(node: Node, task: Task, context: ServiceContext) -> Eviction:
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(task):
         return Eviction(f"node {name} is drained")
     if reason := node.description.stop_reason:
-        # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
+        # The disconnect grace period does not apply. It is for tasks that may still be running, and this node is known
+        # to be stopping its tasks.
         return Eviction(f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}")
     broken = first_violated(constraints_of(task.spec), node)
     if broken:
@@ -54,6 +55,7 @@ def _eviction_from(node: Node, task: Task, context: ServiceContext) -> Eviction:
         # Read the grace period from the service, because users may change it while a node is down.
         end_ms = given_up_at_ms(node, context.service.spec.task)
         if task.is_provisional and task.slot:
-            end_ms = 0  # it cannot be running, and another node can take it
+            # The job's task was never allowed to start, so it cannot be running, and another node can take it at once.
+            end_ms = 0
         return Eviction(f"node {name} is down") if context.now_ms >= end_ms else Eviction(grace_end_ms=end_ms)
     return Eviction()

@@ -1,13 +1,14 @@
-"""Decides about the tasks of a sidecar, which shares the network of its target. See docs/decisions/0089-pods.md.
+"""Decides which tasks a sidecar needs. See docs/decisions/0089-pods.md.
 
-A sidecar lives in the network namespace of one task of its target. So it can neither choose its
-node nor outlive that task, and it follows the target instead of the rules in `slots`.
+A sidecar's task runs in the network namespace of one task of its target, the service that its `network_mode` names. So
+it can neither choose its node nor outlive that task, and it follows the target instead of the rules in `slots`.
 
-- Each live task of the target has one task of the sidecar. That decides the sidecar's slots, drains and node failures.
-- A sidecar that fails is replaced on its own, beside the same target, as its restart policy says.
-- It gets the revision that belongs with its target's task. The main service's rollout replaces the pods.
-- Only new limits and constraints roll on their own. A task that cannot take them in place, or needs another node, asks
-  for a new pod. The main task is then replaced as in a drain.
+- Each live task of the target has one task of the sidecar. That decides the sidecar's slots, and what happens to it in
+  a drain or a node failure.
+- A sidecar's task that fails is replaced on its own, beside the same target task, as its restart policy says.
+- A sidecar's task gets the revision that matches its target's task. The main service's rollout replaces whole pods.
+- Only new limits and constraints are rolled out by the sidecar alone. A task that cannot take them in place, or that
+  needs another node, requests a new pod. The main service's task is then replaced as in a drain.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ from orch_proto.objects_pb2 import Task
 
 
 def decide(context: ServiceContext, targets: Sequence[Task]) -> Decisions:
-    """Returns the actions that make a sidecar follow `targets`, which are all the tasks of its target."""
+    """Returns the actions that keep one task of a sidecar beside each live task of its target service.
+
+    `targets` are all the tasks of the target, including finished ones.
+    """
     service = context.service
     slots = _own_slots(context)
     live_targets = {target.id: target for target in targets if is_open(target)}
@@ -50,7 +54,7 @@ def decide(context: ServiceContext, targets: Sequence[Task]) -> Decisions:
     decisions = Decisions()
     reason = f"it follows its main service {sidecar_target(service.spec.task)}"
     for task in context.tasks:
-        # A slot that the target has scaled away loses its history too.
+        # If the target was scaled down and has lost the slot, the sidecar's task history there is removed too.
         state = task_states.SHUTDOWN if slot_of(task) in kept_slots else task_states.REMOVE
         if task.target_task_id not in live_targets and task.desired_state < state:
             decisions.actions.append(SetDesired(task, state, reason))
@@ -75,7 +79,10 @@ def decide(context: ServiceContext, targets: Sequence[Task]) -> Decisions:
 
 
 def _own_slots(context: ServiceContext) -> Slots:
-    """Returns the slots of a sidecar. A new pod gets its latest revision, unless its own rollout is paused."""
+    """Returns a sidecar's tasks grouped by slot, as if no rollout were in progress.
+
+    A new pod therefore gets the sidecar's latest revision. The exception is a sidecar whose own rollout is paused.
+    """
     service = copy_of(context.service)
     if service.rolls_with_pod or service.update_status.state not in PAUSED:
         service.ClearField("update_status")
@@ -83,7 +90,7 @@ def _own_slots(context: ServiceContext) -> Slots:
 
 
 def _follow(slots: Slots, target: Task, decisions: Decisions) -> None:
-    """Keeps one task beside a target's task."""
+    """Adds the actions that keep exactly one live task of the sidecar beside `target`, a task of its target."""
     slot = slot_of(target)
     own = [task for task in slots.all.get(slot, ()) if task.target_task_id == target.id]
     live = sorted(filter(task_states.should_run, own), key=lambda task: (task_states.is_serving(task), task.id))
@@ -100,7 +107,8 @@ def _follow(slots: Slots, target: Task, decisions: Decisions) -> None:
     if not task_states.is_terminal(task):
         return
     if task_states.is_delayed(task, slots.context.now_ms):
-        decisions.wake_at(task.not_before_unix_ms)  # it was rejected in advance, and the delay still applies
+        # The task was rejected while it was prepared in advance, and its restart delay still applies.
+        decisions.wake_at(task.not_before_unix_ms)
         return
     create, reason = replacement(slots, slot, task, eviction="")
     decisions.stop(task, reason)
@@ -109,9 +117,10 @@ def _follow(slots: Slots, target: Task, decisions: Decisions) -> None:
 
 
 def _awaits_old_task(slots: Slots, target: Task) -> bool:
-    """Returns whether a new task must wait for one in the same pod, or for one from before the service joined a pod.
+    """Returns whether a sidecar's new task must wait for an old task of the same slot to stop.
 
-    Tasks in another pod do not count. They stop before their target does, and this target waits for that if it must.
+    It waits for an old task in the same pod, and for an old task from before the service joined a pod. Tasks in another
+    pod do not count. They stop before their own target does, and `target` waits for that if it must.
     """
     slot = slot_of(target)
     if any(task.target_task_id in ("", target.id) for task in slots.stopping(slot, set())):
@@ -120,7 +129,7 @@ def _awaits_old_task(slots: Slots, target: Task) -> bool:
 
 
 def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
-    """Returns whether the last task beside a target has exited, and the restart policy allows no other."""
+    """Returns whether a sidecar's last task in a pod has exited, and the restart policy allows no replacement."""
     last = task_states.newest(history)
     if last is None or not task_states.is_terminal(last):
         return False
@@ -133,13 +142,18 @@ def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
 def decide_update(
     context: ServiceContext, main_tasks: Mapping[str, Task]
 ) -> tuple[Decisions, rolling_update.SetUpdateState | None]:
-    """Works like `rolling_update.decide`, but replaces pods. `main_tasks` has the main task by each live task's ID."""
+    """Returns the next actions of a sidecar's update, and its new update status if that has changed.
+
+    This applies `rolling_update.decide`, but requests a whole new pod wherever that would replace a task. `main_tasks`
+    maps the ID of each of the sidecar's live tasks to the main service's task in the same pod.
+    """
     context = replace(context, tasks=[_as_its_pod(task, main_tasks.get(task.id)) for task in context.tasks])
     has_own_rollout = not context.service.rolls_with_pod
     decisions, change = Decisions(), None
     if has_own_rollout:
         decisions, change = rolling_update.decide(context)
-    # Changes in place stand. Where the update would replace a task, the sidecar asks for a new pod instead.
+    # Keep the actions that change a task in place. Where the update would replace a task, the sidecar requests a new
+    # pod instead.
     due = decisions.filled_slots()
     decisions.actions = [action for action in decisions.actions if isinstance(action, SetLimits | SetPlacement)]
 
@@ -149,7 +163,8 @@ def decide_update(
     may_update = has_own_rollout and context.service.update_status.state not in PAUSED
     for task in context.tasks:
         main = main_tasks.get(task.id)
-        if main is None or main.replaced_for not in ("", name):  # the request of another sidecar stands
+        # Leave the pod alone if another sidecar has already requested its replacement.
+        if main is None or main.replaced_for not in ("", name):
             continue
         has_asked = main.replaced_for == name
         has_its_turn = has_asked or slot_of(task) in due
@@ -162,9 +177,9 @@ def decide_update(
 
 def _needs_another_node(task: Task, context: ServiceContext, *, has_asked: bool) -> bool:
     if task.status.blocked_by_old_task:
-        return True  # the scheduler's sign that the pod fits only on another node
+        return True  # The scheduler sets this flag if the pod fits only on another node.
     if has_asked and task.status.state == task_states.PENDING:
-        return True  # the request stands while the task has no node
+        return True  # Keep the request for a new pod while the task has no node.
     node = context.nodes.get(task.node_id)
     if node is None or not task.slot:  # a global pod cannot move
         return False
@@ -172,7 +187,10 @@ def _needs_another_node(task: Task, context: ServiceContext, *, has_asked: bool)
 
 
 def _as_its_pod(task: Task, main: Task | None) -> Task:
-    """Shows a task as starting until its whole pod runs, so that an update takes one pod after another."""
+    """Returns a sidecar's task, with its state shown as STARTING until the pod's main task is running too.
+
+    This makes a rolling update wait for the whole pod before it continues with the next pod.
+    """
     is_pod_starting = main is not None and main.status.state < task_states.RUNNING
     if is_pod_starting and task.status.state == task_states.RUNNING:
         task = copy_of(task)

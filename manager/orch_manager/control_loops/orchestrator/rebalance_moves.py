@@ -1,7 +1,7 @@
-"""Carries out the moves that a rebalance has queued. See docs/decisions/0087-rebalance.md.
+"""Carries out the task moves that a rebalance has queued. See docs/decisions/0087-rebalance.md.
 
-A move is a graceful replacement, with start-first order. Unlike in a drain, the old task may stay, so any obstacle
-abandons the move.
+A move starts a replacement on the new node, and stops the old task once the replacement works. Unlike in a drain, the
+old task is allowed to stay where it is, so any obstacle abandons the move.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
 
 
 def update_obstacle(service: Service, task: Task) -> str:
-    """Returns why a change to its service keeps a task from moving, or an empty string."""
+    """Returns why a rebalance cannot move a task (its service has a canary or an unfinished update), or ""."""
     service = serving_service(service)
     if has_canary(service):
         return "the service has a canary release"
@@ -32,7 +32,10 @@ def update_obstacle(service: Service, task: Task) -> str:
 
 
 def decide(context: ServiceContext) -> Decisions:
-    """Finishes or abandons the moves in flight, and starts as many queued ones as the update's parallelism allows."""
+    """Returns the actions that advance the moves of a service's tasks to other nodes during a rebalance.
+
+    Moves in flight are finished or abandoned, and as many queued moves are started as the update's parallelism allows.
+    """
     decisions = Decisions()
     moving = sorted(filter(is_moving, context.tasks), key=lambda task: task.slot)
     leaving = {task.slot: task for task in moving if task.move.state == LEAVING}
@@ -83,7 +86,10 @@ def _advance(task: Task, state: MoveState.ValueType, reason: str = "") -> SetMov
 
 
 def _failure(new: Task | None, context: ServiceContext, decisions: Decisions) -> str:
-    """Returns why a replacement will not take over, or an empty string. Adds the time to look again."""
+    """Returns why the new task of a rebalancing move will not take over, or "" if it still can.
+
+    Also adds a timer to `decisions` for the next check.
+    """
     if new is None or task_states.is_terminal(new):
         return f"the new task ended: {failure_text(new)}" if new else "the new task was stopped"
     if new.status.unschedulable or new.status.blocked_by_old_task:
@@ -102,10 +108,14 @@ def _failure(new: Task | None, context: ServiceContext, decisions: Decisions) ->
 
 
 def _settle(new: Task, context: ServiceContext, decisions: Decisions) -> None:
-    """Ends a move whose old task is gone, once the update's delay has passed."""
+    """Finishes a rebalancing move whose old task is gone, by clearing `move` on the new task.
+
+    The move counts as in flight until the update's `delay` has passed. A new task that cannot get its node is stopped.
+    """
     end_ms = new.running_since_unix_ms + context.service.spec.update.delay_ms
     if new.status.state < task_states.ASSIGNED:
-        if problem := _failure(new, context, decisions):  # the slot then gets a task that may run anywhere
+        # Stopping the task gives the slot a new task that may run on any node.
+        if problem := _failure(new, context, decisions):
             decisions.stop(new, problem)
     elif new.running_since_unix_ms and context.now_ms < end_ms:
         decisions.wake_at(end_ms)

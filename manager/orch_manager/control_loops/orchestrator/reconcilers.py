@@ -1,4 +1,7 @@
-"""One reconciler for each kind of workload. Each takes the pure decisions for its kind in order, and applies them."""
+"""The reconcilers for each kind of workload: replicated and global services, sidecars, jobs and containers.
+
+Each reconciler calls the pure decision functions for its kind in order, and applies their actions.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +38,15 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import WAIT_REASON_START, Service
 from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 
-#: How often an update is checked while it lacks only the nodes' reports of its last requests.
+#: How often to check an update that is complete except for the nodes' reports on its last requests.
 _REPORT_CHECK_MS: Final = 250
-#: How often a start is checked while it waits. The failure of an indirect dependency does not queue it.
+#: How often to check a service that waits for its dependencies after `orch stack start`. It must be polled, because the
+#: failure of an indirect dependency does not queue it.
 _START_CHECK_MS: Final = 1000
 
 
 def reconcile(reconciliation: Reconciliation) -> None:
-    """Brings a service's tasks closer to its spec, and evaluates the result."""
+    """Reconciles one service: brings its tasks closer to its spec, and then updates its rollout status."""
     _forget_routes(reconciliation)
     sidecars.follow_stop(reconciliation.transaction, reconciliation.service)
     service = reconciliation.service
@@ -50,7 +54,8 @@ def reconcile(reconciliation: Reconciliation) -> None:
         reconciliation.wake_at(reconciliation.transaction.now_unix_ms + _START_CHECK_MS)
     if service.is_skipped:
         _reconcile_skipped(reconciliation)
-    elif is_stopped(service) and not is_scheduled(service):  # a schedule ends its own run
+    # For a stopped scheduled job, `job_schedules` ends the current run.
+    elif is_stopped(service) and not is_scheduled(service):
         reconciliation.apply(stopped.decide(reconciliation.context()))
     else:
         _RECONCILERS[workload_of(service)](reconciliation)
@@ -98,7 +103,8 @@ def _pod_context(reconciliation: Reconciliation) -> ServiceContext:
 
 def _reconcile_global(reconciliation: Reconciliation) -> None:
     _count_nodes(reconciliation)
-    _reconcile_replicated(reconciliation)  # its slots are its nodes
+    # A global service is reconciled like a replicated service whose slots are nodes.
+    _reconcile_replicated(reconciliation)
 
 
 def _reconcile_sidecar(reconciliation: Reconciliation) -> None:
@@ -123,11 +129,15 @@ def _reconcile_scheduled_job(reconciliation: Reconciliation) -> None:
     if edited == reconciliation.service:
         _continue_run(reconciliation)
     else:
-        reconciliation.transaction.stage(edited)  # which queues it again
+        reconciliation.transaction.stage(edited)  # This write queues the service again.
 
 
 def _reconcile_skipped(reconciliation: Reconciliation) -> None:
-    """Stops the tasks of the abandoned revision. They stay in the history, because they say what went wrong."""
+    """Reconciles a job or one-shot service that a rollback has restored, and that must not run again.
+
+    The tasks of the abandoned revision are stopped, and the rollback is marked as completed. The tasks stay in the
+    history, because they show what went wrong.
+    """
     live = filter(task_states.should_run, reconciliation.context().tasks)
     stops = Decisions([SetDesired(task, task_states.SHUTDOWN, "it was rolled back") for task in live])
     state = reconciliation.service.update_status.state
@@ -138,7 +148,10 @@ def _reconcile_skipped(reconciliation: Reconciliation) -> None:
 
 
 def _record_completion(reconciliation: Reconciliation) -> None:
-    """Stores whether a service has turned out to be a one-shot task or a server. See `releases.completed_work`."""
+    """Updates `Service.has_completed`, which says whether the service is a one-shot task or a server.
+
+    The rules are in `releases.completed_work`.
+    """
     service = reconciliation.service
     if is_standalone(service) or not may_complete(service):
         return
@@ -181,7 +194,10 @@ _RECONCILERS: Final[Mapping[Workload, Callable[[Reconciliation], None]]] = {
 
 
 def _change_tasks(reconciliation: Reconciliation, decisions: Decisions) -> bool:
-    """Applies decisions about tasks that may serve requests. Returns whether there is room for another decision."""
+    """Applies decisions about tasks that may serve requests, delaying their stops for a polling proxy.
+
+    Returns whether the transaction has room for more decisions.
+    """
     graceful_replacement.delay_for_proxy(reconciliation.context(), decisions)
     if reconciliation.apply(decisions) and reconciliation.transaction.has_room():
         return True
@@ -217,7 +233,10 @@ def _count_nodes(reconciliation: Reconciliation) -> None:
 
 
 def _forget_routes(reconciliation: Reconciliation) -> None:
-    """Takes a service off the ingress nodes once the requests to its last route have had their time."""
+    """Removes a service from the ingress nodes some time after it has lost its last route.
+
+    This clears `unrouted_at_unix_ms` once the requests that were still in flight have had time to finish.
+    """
     if not reconciliation.service.unrouted_at_unix_ms:
         return
     due_ms = reconciliation.service.unrouted_at_unix_ms + defaults.ROUTE_STOP_DELAY_MS

@@ -1,4 +1,4 @@
-"""One service's reconciliation in a step of the orchestrator: what it reads and writes, and what is left for later."""
+"""The state of one service's reconciliation within an orchestrator step: its writes, timer and leftover actions."""
 
 from __future__ import annotations
 
@@ -20,19 +20,21 @@ from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
 from orch_model.services.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Service
 
-#: If more actions than this do not fit into a step, they are kept for the next steps instead of being decided again.
+#: If more than this many actions do not fit into a step, they are kept for the next steps instead of being computed
+#: again.
 _LONGEST_REDECIDED: Final = STAGED_OBJECTS
 
 
 class Reconciliation:
-    """Applies the decisions about one service, as far as they fit into the transaction.
+    """Applies the orchestrator's decisions about one service, as far as they fit into the transaction.
 
     Args:
         transaction: the step's transaction.
-        service_id: a service that exists.
+        service_id: the ID of the service, which must exist.
         ids: generates task IDs.
         context: returns the input to the next decision, which includes the writes so far.
-        awaits_reports: `ErrorRateAnalyzer.awaits_reports`.
+        awaits_reports: returns whether a finished update must still wait for the nodes to report on its last requests
+            (`ErrorRateAnalyzer.awaits_reports`).
     """
 
     def __init__(
@@ -48,27 +50,30 @@ class Reconciliation:
         self.awaits_reports = awaits_reports
         self._service_id = service_id
         self._ids = ids
-        #: When the service needs another reconciliation although nothing has changed.
+        #: When to reconcile the service again even if nothing changes, in Unix milliseconds, or None for no timer.
         self.wake_ms: int | None = None
-        #: Whether it needs one in the next step.
+        #: Whether the service must be reconciled again in the next step.
         self.is_unfinished = False
-        #: By slot, the rest of a decision that fills several steps.
+        #: The actions that did not fit into this step and are kept for the next steps, by slot.
         self.backlog: dict[Slot, list[Action]] = {}
 
     @property
     def service(self) -> Service:
-        """The service, with the writes so far."""
+        """The current version of the service, including the writes that this transaction has staged."""
         service = self.transaction.get(Service, self._service_id)
         assert service is not None
         return service
 
     def wake_at(self, at_ms: int | None) -> None:
-        """Requests another reconciliation no later than `at_ms`, if that is given."""
+        """Requests another reconciliation of the service no later than `at_ms`. Does nothing if that is None."""
         if at_ms is not None and (self.wake_ms is None or at_ms < self.wake_ms):
             self.wake_ms = at_ms
 
     def apply(self, decisions: Decisions) -> bool:
-        """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
+        """Stages the task changes in `decisions`, and adopts their timer.
+
+        Returns False if the transaction is full, so that the remaining actions must wait for the next step.
+        """
         self.wake_at(decisions.wake_ms)
         service = self.service
         actions = decisions.actions
@@ -88,7 +93,7 @@ class Reconciliation:
 
 
 def _by_slot(actions: list[Action], applied: int) -> dict[Slot, list[Action]]:
-    """Groups actions by slot, without the slots of those that have been applied."""
+    """Groups the remaining actions by slot, leaving out every slot that the first `applied` actions touched."""
     groups: dict[Slot, list[Action]] = {}
     for action in actions:
         groups.setdefault(slot_of_action(action), []).append(action)

@@ -1,14 +1,14 @@
-"""Decides which slots to update next and how to handle a failing update.
+"""Decides which slots a rolling update replaces next, and how to handle a failing update.
 
 An update replaces a few slots at a time, and must stop before a bad revision has spread. The leader may change at any
-point, so nothing is remembered. Each call of `decide` works from the tasks and the update status alone:
+point, so this module keeps no state. Each call of `decide` works from the tasks and the update status alone:
 
 1. `update_progress` measures the progress: each slot is outdated, in flight or settled, and may have failed.
-2. If too many have failed, or all have settled, it returns the new status.
-3. Otherwise it begins with as many outdated slots as ``parallelism`` allows beside those in flight. The module `slots`
-   completes each replacement.
+2. If too many slots have failed, or all have settled, `decide` returns the new status.
+3. Otherwise it starts on as many outdated slots as ``parallelism`` allows beside the slots in flight. The module
+   `slots` completes each replacement.
 
-It follows Swarm (SwarmKit: manager/orchestrator/update/updater.go) and adds a progress deadline, after which a slot
+This follows Swarm (SwarmKit: manager/orchestrator/update/updater.go) and adds a progress deadline, after which a slot
 that is not running has failed. `slot_table` explains the terms.
 """
 
@@ -59,19 +59,22 @@ from orch_proto.types_pb2 import CanaryStage, FailureAction, UpdateConfig, Updat
 
 @dataclass(frozen=True, slots=True)
 class SetUpdateState:
-    """A new update status. With `roll_back`, the previous spec is also restored."""
+    """A change to the status of a service's rolling update. With `roll_back`, the previous spec is also restored."""
 
     state: UpdateState.ValueType
     message: str
     roll_back: bool = False
     canary: CanaryStage.ValueType | None = None
     unplaced_before: int = 0
-    #: With `roll_back`, what has failed.
+    #: The description of the failure that causes the rollback, if `roll_back` is set.
     failure: str = ""
 
 
 def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
-    """Returns the next actions of an update. A status change must be written before any further action."""
+    """Returns the next actions of a service's rolling update, and the update's new status or None.
+
+    If there is a new status, there are no actions, because the status must be written first.
+    """
     slots = Slots(without_stable_tasks(context))
     decisions = Decisions()
     status = context.service.update_status
@@ -94,7 +97,8 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
 
     _adopt_placement(slots, decisions)
     if waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
-        return decisions, None  # a new leader first needs answers of the stable tasks to compare with
+        # A new leader first needs responses from the stable tasks, as a baseline for the error rate.
+        return decisions, None
     _stop_blocking_tasks(slots, config, decisions)
     for slot in _next_batch(slots, config, progress):
         _change_slot(slots, slot, config, decisions)
@@ -105,7 +109,10 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
 
 
 def _adopt_placement(slots: Slots, decisions: Decisions) -> None:
-    """Gives the new placement to the tasks that may stay where they are. They need no turn, since none restarts."""
+    """Adds actions that copy the service's new placement rules into the tasks that may stay on their nodes.
+
+    These tasks do not restart, so they need not wait for a batch of the update.
+    """
     for slot, live in slots.live.items():
         for task in live:
             if task.spec.placement == slots.spec.task.placement:
@@ -118,7 +125,7 @@ def _next_batch(slots: Slots, config: UpdateConfig, progress: UpdateProgress) ->
     outdated = progress.outdated
     in_flight = progress.in_flight
     for_new_revision = [slot for slot in outdated if not slots.is_stable(slot)]
-    if for_new_revision:  # canaries do not wait for a stable task that is down
+    if for_new_revision:  # Canaries do not wait for a task of the stable revision that is down.
         outdated = for_new_revision
         in_flight = [slot for slot in in_flight if not slots.is_stable(slot)]
     size = batch_size(config, outdated=len(outdated), in_flight=len(in_flight))
@@ -132,9 +139,11 @@ def _has_nothing_to_update(slots: Slots) -> bool:
 
 
 def _stop_blocking_tasks(slots: Slots, config: UpdateConfig, decisions: Decisions) -> None:
-    """Falls back to stop-first where an old task holds what its replacement needs, or where the order has changed.
+    """Stops the old tasks that keep their start-first replacements from getting a node.
 
-    The service asked for start-first, so its last serving task stays while another slot is about to serve.
+    This falls back to stop-first where the old task has a port or resource that its replacement needs, or where the
+    update order has changed to stop-first. If the service asks for start-first, its last serving task is kept while
+    another slot is about to serve.
     """
     is_stop_first = config.order != UpdateOrder.UPDATE_ORDER_START_FIRST
     blocked = list(_blocked_replacements(slots, is_stop_first=is_stop_first))
@@ -145,7 +154,7 @@ def _stop_blocking_tasks(slots: Slots, config: UpdateConfig, decisions: Decision
     for task in blocked:
         slot = slot_of(task)
         if is_stop_first and any(old.id in slots.deferred for old in slots.live[slot]):
-            continue  # the replacement belongs to a drain
+            continue  # This replacement was created by a drain, not by the update.
         waiting_avoids_outage = serving == {slot} and is_starting
         if is_stop_first or not waiting_avoids_outage:
             lack = "" if is_stop_first else task.status.message
@@ -155,7 +164,7 @@ def _stop_blocking_tasks(slots: Slots, config: UpdateConfig, decisions: Decision
 
 
 def _blocked_replacements(slots: Slots, *, is_stop_first: bool) -> Iterator[Task]:
-    """Yields the new tasks that have no node yet, and for which the old task of their slot should stop."""
+    """Yields the new tasks that have no node yet, and that need the old task in their slot to stop first."""
     for slot, live in sorted(slots.live.items()):
         has_old_task = len(live) > 1 and slots.accepts_new_task(slot) and any(map(slots.is_outdated, live))
         if not has_old_task:
@@ -175,7 +184,7 @@ def _is_about_to_serve(task: Task) -> bool:
 
 
 def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
-    """Returns how many of the outdated slots may begin their update now."""
+    """Returns how many outdated slots may begin their update now, given `parallelism` and the slots in flight."""
     parallelism = config.parallelism if config.HasField("parallelism") else defaults.UPDATE_PARALLELISM
     if parallelism == 0:  # the Compose Specification's value for "all at once"
         return outdated
@@ -183,12 +192,12 @@ def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
 
 
 def in_update_order(slots: Slots, outdated: Iterable[Slot]) -> list[Slot]:
-    """Sorts slots for an update. Those without a running task have nothing to lose and come first."""
+    """Sorts slots into update order: first those without a running task, which have nothing to lose."""
     return sorted(outdated, key=lambda slot: (_any_running(slots.live[slot]), slot))
 
 
 def starts_first(config: UpdateConfig, old: Iterable[Task]) -> bool:
-    """Returns whether the old tasks of a slot keep running until their replacement runs."""
+    """Returns whether a slot is updated start-first: the order is start-first, and an old task is running."""
     return config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and _any_running(old)
 
 
@@ -205,7 +214,7 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
     """Returns whether a running task only needs new limits, and its node has not rejected them."""
     service = slots.context.service
     if service.spec.task.resources.limits == service.previous.spec.task.resources.limits:
-        return False  # the usual case, which needs no comparison of whole specs
+        return False  # The limits are unchanged. This is the usual case, and needs no comparison of whole specs.
     keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
     if slots.context.has_memory_quota and not keeps_memory:
         return False  # the scheduler enforces the quota, and it sees only new tasks
@@ -217,7 +226,7 @@ def _can_resize_in_place(slots: Slots, task: Task) -> bool:
 
 
 def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Decisions) -> None:
-    """Begins the update of a slot: in place, start-first or stop-first."""
+    """Adds the actions that begin the update of one slot: new limits in place, start-first or stop-first."""
     old = slots.live[slot]
     if len(old) == 1 and _can_resize_in_place(slots, old[0]):
         decisions.actions.append(SetLimits(old[0]))
@@ -244,16 +253,23 @@ def _replacement_reason(old: Iterable[Task]) -> str:
 
 
 def _is_waking(slots: Slots, old: list[Task]) -> bool:
-    """Returns whether the stable revision of an idle service is starting. It must serve if the new revision fails."""
+    """Returns whether a slot's old tasks are still starting up after the service was woken from scale to zero.
+
+    The update leaves these tasks of the stable revision running, because they must serve if the new revision fails.
+    """
     if any(task.expected_volumes and not task.node_id for task in old):
-        return False  # a transfer restarts it, perhaps on a node that is eligible for only the new revision
+        # A volume transfer is restarting the task, perhaps on a node that is eligible for only the new revision.
+        return False
     stable = slots.service.previous
     is_starting = all(belongs_to(task, stable) and _is_about_to_serve(task) for task in old)
     return shares_slots(slots.service) and bool(stable.spec.idle_after_ms) and is_starting
 
 
 def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, lack: str = "") -> None:
-    """Stops a slot's tasks, and creates one that waits for them. `lack` says why start-first was not possible."""
+    """Adds the actions that stop a slot's tasks, and create a replacement that starts once they have stopped.
+
+    `lack` says why start-first was not possible, or is "" if this is no fallback from start-first.
+    """
     decisions.actions += [SetDesired(task, task_states.SHUTDOWN, reason) for task in slots.live[slot]]
     stopped = all(task_states.is_stopped(task) for task in slots.all[slot])
     state = task_states.RUNNING if stopped else task_states.READY
@@ -278,8 +294,10 @@ def _final_status(
         return None
     since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
     if needs_error_rate_analysis(context.service):
-        since_ms = max(since_ms, context.leader_since_ms)  # the counts of the last leader are gone
-    # The update also lasts until the old processes have exited, but one that cannot be killed must not prolong it.
+        # A new leader does not have the previous leader's request counts, so monitoring starts again.
+        since_ms = max(since_ms, context.leader_since_ms)
+    # The update also lasts until the old processes have exited, but a process that cannot be killed must not prolong it
+    # forever.
     stopping = (task for slot in slots.all for task in slots.stopping(slot, set()))
     end_ms = since_ms + max([monitor_ms(config), *map(restart.stop_wait_ms, stopping)])
     if waits_until(end_ms, context, decisions):
@@ -300,11 +318,15 @@ def _final_status(
 def _failure_status(
     slots: Slots, config: UpdateConfig, progress: UpdateProgress, *, rolling_back: bool
 ) -> SetUpdateState | None:
-    """Returns what the failure action makes of a rollout that has failed. None if it continues."""
+    """Returns the status (paused or rolling back) that `failure_action` gives an update that has failed.
+
+    Returns None if the update has not failed, or continues despite its failures.
+    """
     if _would_end_service(slots, config, progress):
         what = _unmet_constraints(slots)
         change = _on_failure(slots.service, config, what, rolling_back=False)
-        return change or SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")  # it cannot continue
+        # Pause even if the failure action is to continue, because that would stop the whole service.
+        return change or SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")
     failure = _failure(slots, config, progress)
     return _on_failure(slots.service, config, failure, rolling_back=rolling_back) if failure else None
 
@@ -337,7 +359,11 @@ def _update_size(slots: Slots) -> int:
 
 
 def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | None:
-    """Records at once that the canaries run. Docker's client would soon take them for a finished update."""
+    """Returns the status "the canary awaits promotion" once every canary slot has started, or else None.
+
+    The result is also None if that status is already stored. It is stored at once, because Docker's client would soon
+    mistake the running canaries for a finished update.
+    """
     service = slots.context.service
     new = (task for task in slots.context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
     started = {*map(slot_of, new), *progress.failed, *filter(slots.is_exhausted, slots.all)}
@@ -349,7 +375,10 @@ def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | N
 
 
 def _stop_first_note(slots: Slots) -> str:
-    """Returns the end of a status message, which is where users of the Docker API learn of a fallback."""
+    """Returns a suffix for the update's status message if it fell back from start-first to stop-first, or "".
+
+    The status message is where users of the Docker API learn of the fallback.
+    """
     started_ms = slots.context.service.update_status.started_at_unix_ms
     for task in slots.context.tasks:
         if task.meta.created_at_unix_ms >= started_ms and task.stop_first_reason:
@@ -379,8 +408,10 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
     if service.previous.stays_stopped and not service.previous.lost_slots:
-        action = FailureAction.FAILURE_ACTION_ROLLBACK  # the new revision has all slots, and would keep them in a pause
-    # A spec that has succeeded, for example one that is only restarted, is itself the last successful revision.
+        # After `orch stack start`, the new revision has all slots, and would keep them if the update only paused.
+        action = FailureAction.FAILURE_ACTION_ROLLBACK
+    # Roll back only if there is an earlier revision to return to. A spec that has succeeded, for example one that is
+    # only restarted, is itself the last successful revision.
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
         return SetUpdateState(

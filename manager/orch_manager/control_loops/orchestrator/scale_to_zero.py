@@ -1,7 +1,7 @@
-"""Scales a service to zero when its routes have had no requests for `idle_after`, and wakes it for the next one.
+"""Scales a service to zero when its routes have had no requests for `idle_after`, and wakes it on a request.
 
-Silence is not idleness: every ingress node that is up must have reported on the whole period. Changes by users wake a
-service in their own transaction (`releases/changes.py`).
+A lack of reports does not count as idleness: every ingress node that is up must have reported on the whole period. A
+change by a user wakes the service in the transaction of that change (`releases/changes.py`).
 """
 
 from __future__ import annotations
@@ -23,29 +23,35 @@ from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, ROLLOUT_PHASE_SUCCEEDED, Service, Task
 
-#: How often a service that is due is checked while it waits for reports or tasks.
+#: How often to check a service whose idle period is over, while it still waits for the nodes' reports or for its tasks.
 _RECHECK_S: Final = 1.0
 
 
 class IdleScaler:
-    """The control loop that sets and clears `Service.idle_since_unix_ms`. The orchestrator does the rest."""
+    """The control loop that scales idle services to zero, and wakes them when a request arrives.
+
+    It only sets and clears `Service.idle_since_unix_ms`. The orchestrator then removes or creates the tasks.
+    """
 
     def __init__(self, traffic: TrafficTable, clock: Clock) -> None:
         self._traffic = traffic
         self._clock = clock
-        #: The services that may become idle, with the monotonic time of their last change.
+        #: The monotonic time of the last change to each service that may become idle, by service ID.
         self._changed_s: dict[str, float] = {}
         self._check_at_s = math.inf
 
     def reset(self, reader: StoreReader) -> None:
-        """Finds the services that may become idle. A new leader waits for their whole periods."""
+        """Finds the services in the store that may be scaled to zero.
+
+        A new leader waits for a full `idle_after` period before it scales a service to zero.
+        """
         now_s = self._clock.monotonic_s()
         services = filter(_may_become_idle, reader.all(Service))
         self._changed_s = {service.id: self._changed_s.get(service.id, now_s) for service in services}
         self._check_at_s = now_s
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Starts the period again when a service is changed, is woken or has finished an update."""
+        """Restarts a service's idle timer when the service is changed, is woken or has finished an update."""
         if isinstance(new, Service) and _may_become_idle(new):
             is_same = isinstance(old, Service) and (old.spec == new.spec or was_autoscaled(old, new))
             if not is_same or object_id not in self._changed_s:
@@ -54,16 +60,17 @@ class IdleScaler:
             self._changed_s.pop(object_id, None)
 
     def has_work(self) -> bool:
-        """Returns whether a service may have to be woken or checked."""
+        """Returns whether a request may have arrived for an idle service, or a check for idle services is due."""
         return self._traffic.has_news or self._check_at_s <= self._clock.monotonic_s()
 
     def step(self, transaction: Transaction) -> int | None:
-        """Wakes the idle services that have requests, and scales those to zero that have had none."""
+        """Wakes the idle services that have a request, and scales to zero the services that have had none."""
         self._traffic.has_news = False
         for service_id in list(self._traffic.requested):
             service = transaction.get(Service, service_id)
             if service is None or not service.idle_since_unix_ms:
-                self._traffic.requested.discard(service_id)  # only now, because a step can be undone
+                # Forget the request only once the service is stored as awake, because a step can be rolled back.
+                self._traffic.requested.discard(service_id)
             elif transaction.has_room():
                 attempt(service, _set_idle_since, transaction, service, 0)
             else:
@@ -75,7 +82,7 @@ class IdleScaler:
         return None if wait_s == math.inf else transaction.now_unix_ms + math.ceil(wait_s * 1000)
 
     def _scale_to_zero(self, transaction: Transaction, now_s: float) -> float:
-        """Marks the services that are idle, and returns the earliest time at which another can be."""
+        """Scales the services without recent requests to zero, and returns the monotonic time of the next check."""
         next_s = math.inf
         reported_s = None
         for service_id, changed_s in list(self._changed_s.items()):
@@ -94,16 +101,19 @@ class IdleScaler:
 
 
 def _may_become_idle(service: Service) -> bool:
-    """Returns whether a service has `idle_after`, is awake, and has a revision that is known to work."""
+    """Returns whether a service may be scaled to zero: it has `idle_after`, is awake, and has a working revision."""
     if not service.spec.idle_after_ms or not desired_tasks(service) or service.pending_delete:
         return False
-    if is_waiting(service):  # the end of the wait wakes it
+    if is_waiting(service):  # A waiting service may become idle too, and is woken when its wait ends.
         return has_fallback(service) and routes_to_tasks(service.previous.spec)
     return service.rollout_phase == ROLLOUT_PHASE_SUCCEEDED and service.update_status.state not in UNFINISHED
 
 
 def _has_settled(transaction: Transaction, service: Service) -> bool:
-    """Returns whether the tasks have had their chance: a slow start is not cut short, and a crash loop not hidden."""
+    """Returns whether all of a service's tasks are serving, and the oldest has run for at least `idle_after`.
+
+    Only then is the service scaled to zero, so that a slow start is not cut short and a crash loop is not hidden.
+    """
     tasks = [task for task in transaction.find(Task, service_id=service.id) if task_states.should_run(task)]
     since_ms = min((task.running_since_unix_ms for task in tasks), default=0)
     return all(map(task_states.is_serving, tasks)) and since_ms + service.spec.idle_after_ms <= transaction.now_unix_ms
@@ -112,7 +122,8 @@ def _has_settled(transaction: Transaction, service: Service) -> bool:
 def _set_idle_since(transaction: Transaction, service: Service, unix_ms: int) -> None:
     edited = copy_of(service)
     edited.idle_since_unix_ms = unix_ms
-    if unix_ms and service.spec.HasField("autoscale"):  # one request must not wake the replicas of the last peak
+    # Drop to `min` replicas, so that a single request does not wake as many replicas as the last peak had.
+    if unix_ms and service.spec.HasField("autoscale"):
         set_autoscaled(edited, service.spec.autoscale.min_replicas, "it is idle")
         edited.autoscale.short_since_unix_ms = 0
     transaction.stage(edited)

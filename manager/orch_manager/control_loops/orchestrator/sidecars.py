@@ -1,4 +1,4 @@
-"""Reads and writes the store on behalf of the decisions in `pods`."""
+"""Keeps sidecars in step with their target services, and does the store access for the decisions in `pods`."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wa
 
 
 class SidecarIndex:
-    """The sidecars of each service, which need a decision whenever it or one of its tasks changes."""
+    """An index from each service to its sidecars, which are reconciled whenever that service or its tasks change."""
 
     def __init__(self) -> None:
-        #: By the name of a target, the names of its sidecars by ID.
+        #: The sidecars of each target, as {target name: {sidecar ID: sidecar name}}.
         self._by_target: dict[str, dict[str, str]] = {}
 
     def observe(self, old: Service | None, new: Service | None) -> None:
-        """Notes a change to a service."""
+        """Updates the index after a service was created, changed or deleted."""
         if old:
             for target in _target_names(old) & self._by_target.keys():
                 self._by_target[target].pop(old.id, None)
@@ -44,7 +44,7 @@ class SidecarIndex:
                 self._by_target.setdefault(target, {})[new.id] = new.spec.annotations.name
 
     def behind(self, name: str) -> Iterator[str]:
-        """Yields the IDs of the services that share a service's network, directly or through others."""
+        """Yields the IDs of the sidecars that share a service's network namespace, directly or indirectly."""
         names = [name]
         for each in names:
             for service_id, sidecar in self._by_target.get(each, {}).items():
@@ -58,7 +58,10 @@ def _target_names(service: Service) -> set[str]:
 
 
 def missing_target(reader: StoreReader, service: Service) -> Wait | None:
-    """Returns what a sidecar waits for if its target is gone, or has returned to a revision without it."""
+    """Returns a `Wait` for a sidecar whose target service was removed, or rolled back to a revision without it.
+
+    Returns None if the target is in order, or if the service is not a sidecar.
+    """
     name = sidecar_target(service.spec.task)
     target = target_service(reader, service.spec)
     if not name:
@@ -75,7 +78,7 @@ def missing_target(reader: StoreReader, service: Service) -> Wait | None:
 
 
 def follow_stop(transaction: Transaction, service: Service) -> None:
-    """Stops or starts a service that has joined a pod, because a pod runs only as a whole."""
+    """Stops or starts a sidecar to match its target service, because a pod runs only as a whole."""
     target = target_service(transaction, service.spec)
     if target is None or is_stopped(target) == is_stopped(service):
         return
@@ -84,7 +87,10 @@ def follow_stop(transaction: Transaction, service: Service) -> None:
 
 
 def follow_count(transaction: Transaction, service: Service) -> None:
-    """Gives a sidecar the number of tasks that its target has."""
+    """Copies the replica count and idle state of a sidecar's target service to the sidecar.
+
+    If the target is missing, the sidecar is marked as waiting instead.
+    """
     edited = copy_of(service)
     target = target_service(transaction, service.spec)
     if missing := missing_target(transaction, service):
@@ -101,7 +107,11 @@ def follow_count(transaction: Transaction, service: Service) -> None:
 
 
 def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
-    """Shows the rollout of its pod on a sidecar. If the sidecar has been restarted, it restarts the pod first."""
+    """Copies the update status of a pod's main service to a sidecar that is rolled out with the pod.
+
+    If the sidecar has outdated tasks in pods that are otherwise up to date, for example because only the sidecar was
+    restarted, this first forces an update of the main service so that those pods are replaced.
+    """
     service = context.service
     main = rollout_members(transaction, service)[0]
     waits_alone = is_waiting(service) and not is_waiting(main)
@@ -121,7 +131,11 @@ def follow_rollout(transaction: Transaction, context: ServiceContext) -> None:
 
 
 def with_sidecar_tasks(reader: StoreReader, context: ServiceContext) -> ServiceContext:
-    """Adds what the rollout of a pod's main service needs to know about the other members."""
+    """Returns the context of a pod's main service, with the sidecars' tasks of the new revision added.
+
+    The main service's rollout needs these tasks to evaluate whole pods. Outside a rollout, the context is returned
+    unchanged.
+    """
     if context.service.update_status.state not in UNFINISHED:
         return context
     by_slot: dict[Slot, list[Task]] = {}
@@ -133,20 +147,27 @@ def with_sidecar_tasks(reader: StoreReader, context: ServiceContext) -> ServiceC
 
 
 def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
-    """Calls `pods.decide` with the target's tasks."""
+    """Returns the actions that keep one task of a sidecar beside each task of its target service.
+
+    This reads the target's tasks from the store, and passes them to `pods.decide`.
+    """
     target = target_service(reader, context.service.spec)
     is_usable = target is not None and is_global(target) == is_global(context.service)
     tasks = reader.find(Task, service_id=target.id) if target and is_usable else ()
     former = None if keeps_sidecar_target(context.service) else target_service(reader, context.service.previous.spec)
     if former is not None and former.is_pending_removal and former.team == context.service.team:
-        tasks = [*tasks, *reader.find(Task, service_id=former.id)]  # it serves until the new service has succeeded
+        # The former target serves until the new service has succeeded.
+        tasks = [*tasks, *reader.find(Task, service_id=former.id)]
     return pods.decide(context, tasks)
 
 
 def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
-    """Calls `pods.decide_update` with the main tasks."""
+    """Returns the next actions of a sidecar's update, and its new update status if that has changed.
+
+    This looks up the main task of each of the sidecar's pods, and passes them to `pods.decide_update`.
+    """
     main_tasks = {task.id: main_task_of(reader, task) for task in context.tasks if task_states.should_run(task)}
-    if is_global(context.service):  # it belongs only on the nodes of its target
+    if is_global(context.service):  # A global sidecar belongs only on the nodes of its target.
         used = {task.node_id for task in main_tasks.values()}
         context = replace(context, nodes={key: node for key in used if (node := context.nodes.get(key))})
     return pods.decide_update(context, main_tasks)

@@ -1,12 +1,13 @@
-"""The tasks of a service by slot, and the questions that the decisions about them have in common.
+"""Groups a service's tasks by slot, and provides the queries that the orchestrator's decision modules share.
 
-A slot is the place of one replica: a number, or the node of a global service. Its tasks come and go. A task is:
+A slot is the place of one replica: a number, or the node of a global service. It is filled by successive tasks. A task
+is:
 
 - *live* until it is told to stop, even if it has exited or has yet to start;
 - *outdated* if a rollout has to replace or resize it;
-- *deferred* if it must leave its node, but serves until another task can (`graceful_replacement`).
+- *deferred* if it must leave its node, but serves until another task can take over (`graceful_replacement`).
 
-While a rollout is paused or waits at its canaries, the slots are divided between the new revision and the stable
+While a rollout is paused or in its canary phase, the slots are divided between the new revision and the stable
 revision, and a task is outdated only if it differs from the revision of its own slot.
 """
 
@@ -45,7 +46,8 @@ class Slots:
     """The tasks of a service, grouped by slot."""
 
     def __init__(self, context: ServiceContext) -> None:
-        #: The stored service. That of `context` lacks its new revision while that waits.
+        #: The service as it is stored. While its new revision waits, `context.service` is the service without that
+        #: revision.
         self.service = context.service
         if is_waiting(self.service):
             context = replace(context, service=serving_service(self.service))
@@ -60,14 +62,14 @@ class Slots:
             self.desired_count = len(self.nodes) + len(context.resting)
         #: The tasks of each slot, including its history.
         self.all: dict[Slot, list[Task]] = {}
-        #: The live tasks. A slot without any is left out.
+        #: The live tasks of each slot. A slot without live tasks is left out.
         self.live: dict[Slot, list[Task]] = {}
         for task in context.tasks:
             slot = slot_of(task)
             self.all.setdefault(slot, []).append(task)
             if task_states.should_run(task):
                 self.live.setdefault(slot, []).append(task)
-        #: While the rollout is paused or at its canaries, the slots that the new revision has. Otherwise None.
+        #: The slots that belong to the new revision while the rollout is paused or in its canary phase. Otherwise None.
         self.new_revision_slots: set[Slot] | None = None
         if is_paused_or_at_canaries(context.service):
             self.new_revision_slots = self._choose_new_revision_slots()
@@ -84,13 +86,13 @@ class Slots:
     def _reach(self) -> Reach:
         is_in_first_batch = (
             shares_slots(self.service)
-            and not self.context.resting_done  # a slot that is done has passed
+            and not self.context.resting_done  # A slot that is done has already passed the first batch.
             and not self.first_batch(self.context.tasks).has_passed()
         )
         return Reach(self.all, self.new_revision_slots, is_in_first_batch)
 
     def revision_for(self, slot: Slot) -> AnyRevision | None:
-        """Returns the revision of a slot's next task, or None if it gets none for now."""
+        """Returns the revision that a slot's next task must run, or None if the slot gets no task for now."""
         revision = revision_for(slot, self.service, self._reach)
         if revision is None or revision is self.service:
             return revision
@@ -101,11 +103,15 @@ class Slots:
         return revision
 
     def takeover_time_ms(self, task: Task) -> int:
-        """Returns when a running task displaces the outdated one of its slot. 0 means at once."""
+        """Returns the Unix time in ms at which a running new task may displace its slot's outdated task.
+
+        0 means at once. Otherwise the old task stays until the new revision has passed its first batch.
+        """
         is_of_new_revision = shares_slots(self.service) and belongs_to(task, self.service)
         if not is_of_new_revision or task.id in self.deferred:
             return 0
-        if self.new_revision_slots is None:  # the rollout is under way, so one task that has passed speaks for all
+        # The rollout is under way, so once one new task has passed, all new tasks may take over.
+        if self.new_revision_slots is None:
             return self._first_takeover_ms
         return self.first_batch([task]).takeover_time_ms()
 
@@ -114,11 +120,11 @@ class Slots:
         return 0 if self.context.resting_done else self.first_batch(self.context.tasks).takeover_time_ms()
 
     def first_batch(self, tasks: Iterable[Task]) -> FirstBatch:
-        """Returns the new revision's serving replicas among some of the tasks."""
+        """Returns a `FirstBatch` for these tasks, which tells whether a replica of the new revision works yet."""
         return FirstBatch(self.service, tasks, self.context.sidecar_tasks, self.context.heartbeats)
 
     def is_stable(self, slot: Slot) -> bool:
-        """Returns whether a rollout that is paused or at its canaries leaves a slot to the stable revision."""
+        """Returns whether a slot stays on the stable revision while the rollout is paused or in its canary phase."""
         return self.new_revision_slots is not None and self.revision_for(slot) is not self.service
 
     def spec_version_of(self, slot: Slot) -> int:
@@ -126,7 +132,11 @@ class Slots:
         return (self.revision_for(slot) or self.context.service).spec_version
 
     def restart_policy(self, slot: Slot) -> RestartPolicy:
-        """Returns the policy that decides whether a slot gets a next task. A rollout may be meant to correct it."""
+        """Returns the restart policy that decides whether a slot's finished task is replaced.
+
+        This is the policy of the slot's revision, not that of the finished task, because a rollout may be meant to
+        correct the policy.
+        """
         return (self.service.previous.spec if self.is_stable(slot) else self.spec).task.restart
 
     def name(self, slot: Slot) -> str:
@@ -138,7 +148,7 @@ class Slots:
         return f"node {hostname or slot}"
 
     def is_outdated(self, task: Task) -> bool:
-        """Returns whether a task needs updating to the revision of its slot."""
+        """Returns whether a task must be replaced or resized to match the revision that its slot should run."""
         if self.new_revision_slots is not None and self.is_stable(slot_of(task)):
             return task.spec_version != self.context.service.previous.spec_version
         # If its node has refused new limits, only a new task can get them.
@@ -148,7 +158,10 @@ class Slots:
 
     @cached_property
     def misplaced(self) -> set[str]:
-        """IDs of the live tasks whose node no longer satisfies the placement or exceeds the per-node task limit."""
+        """The IDs of the live tasks that must move, because their node violates the new placement rules.
+
+        This includes tasks that exceed the limit of replicas per node.
+        """
         placement = self.spec.task.placement
         live = [task for tasks in self.live.values() for task in tasks]
         changed = [task for task in live if task.spec.placement != placement]
@@ -157,7 +170,8 @@ class Slots:
         requirements = Requirements.from_task(Task(spec=self.spec.task))
         remaining = Counter(task.node_id for task in live if task.spec.placement == placement)
         moving = set()
-        # Where a node has too many, tasks of the latest revision stay first. The others are outdated anyway.
+        # If a node has too many tasks, prefer to keep those of the latest revision. The other tasks are outdated
+        # anyway.
         for task in sorted(changed, key=lambda task: (task.spec_version != self.spec_version, task.slot, task.id)):
             node = self.context.nodes.get(task.node_id)
             is_full = 0 < placement.max_replicas_per_node <= remaining[task.node_id]
@@ -169,15 +183,18 @@ class Slots:
 
     @cached_property
     def deferred(self) -> dict[str, int]:
-        """The tasks that must leave their node but keep serving for now: by ID, the time at which that ends."""
+        """The tasks that must leave their node but keep serving for now, as {task ID: deadline in Unix ms}."""
         return graceful_replacement.evictions_to_defer(self.context, self.all)
 
     def is_replaceable(self, task: Task) -> bool:
-        """Returns whether a live task only keeps its slot until a newer one takes over."""
+        """Returns whether a live task is due to be replaced, because it is outdated or must leave its node."""
         return task.id in self.deferred or self.is_outdated(task)
 
     def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:
-        """Returns the slot's stopping tasks on reachable nodes, including those shut down in this round."""
+        """Returns the slot's tasks that were told to stop but have not stopped yet, on nodes that are up.
+
+        `shut_down` has the IDs of the tasks that the current reconciliation stops, which are included.
+        """
         return [
             task
             for task in self.all.get(slot, ())

@@ -6,8 +6,8 @@ explains the terms, and `_decide` has the order of the steps.
 
 The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /update):
 
-- A slot has one live task. In a start-first update or drain, the old task stays until the new one is running.
-  Unlike in SwarmKit, it may stay longer in an update's first batch (`releases.first_batch`).
+- A slot has one live task. In a start-first update or drain, the old task stays until the new task is running. Unlike
+  in SwarmKit, it may stay longer in an update's first batch (`releases.first_batch`).
 - A task is shut down and replaced in one write if it exits, or if its node is removed, drained, or down for longer than
   the service's grace period.
 - A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
@@ -56,15 +56,18 @@ from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, RestartPolicy
 
 
 class _Leaving(NamedTuple):
-    """A live task that is shut down in this round."""
+    """A live task that the current reconciliation shuts down, because it has exited or must leave its node."""
 
     task: Task
-    #: Why it must leave its node. Empty if it has exited on its own.
+    #: Why the task must leave its node. Empty if it has exited on its own.
     eviction: str
 
 
 def target_nodes(context: ServiceContext) -> set[str]:
-    """Returns a global service's eligible nodes, plus those that keep their task but accept no new one."""
+    """Returns the IDs of the nodes on which a global service should have a task.
+
+    These are its eligible nodes, plus the nodes that keep their task but accept no new task, such as paused nodes.
+    """
     occupied = {
         task.node_id
         for task in context.tasks
@@ -85,7 +88,10 @@ def _constraint_problem(task: Task, context: ServiceContext) -> str:
 
 
 def without_stable_tasks(context: ServiceContext) -> ServiceContext:
-    """Returns the part of a service that its update acts on, without what `stable_revision` splits off."""
+    """Returns a service's context without the stable revision's tasks that its rolling update must leave alone.
+
+    `stable_revision.split` decides which tasks those are. Usually there are none.
+    """
     _, rest = _split(context)
     return rest
 
@@ -97,13 +103,18 @@ def _split(context: ServiceContext) -> tuple[ServiceContext | None, ServiceConte
 
 
 def decide(context: ServiceContext) -> Decisions:
-    """Returns the next actions for a service, except for those that `rolling_update.decide` chooses."""
+    """Returns the actions that keep one working task in each slot of a replicated or global service.
+
+    They replace exited and evicted tasks, start waiting tasks, and scale the service. Beginning the replacement of
+    outdated tasks is left to `rolling_update.decide`.
+    """
     stable, rest = _split(context)
     slots = Slots(rest)
     decisions = _decide(slots)
     if stable is not None:
         if stable_revision.has_additional_canaries(context.service, slots.desired_count):
-            # A pause and `_stand_ins` both fill a slot with the stable revision, which has a task there already.
+            # A paused rollout and `_stand_ins` both create tasks of the stable revision. Drop those, because the stable
+            # revision is reconciled separately and already has a task in each slot.
             decisions.actions = [
                 each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
             ]
@@ -113,7 +124,8 @@ def decide(context: ServiceContext) -> Decisions:
 
 def _decide(slots: Slots) -> Decisions:
     decisions = Decisions()
-    # `slots` does not change during a round, so later steps learn from this set which tasks are no longer live.
+    # `slots` does not change during a reconciliation, so the later phases learn from this set which tasks are no longer
+    # live.
     shut_down = _replace_exited(slots, decisions)
     _stop_duplicates(slots, decisions, shut_down)
     start_ready_tasks(slots, decisions, shut_down)
@@ -129,9 +141,9 @@ def _decide(slots: Slots) -> Decisions:
 
 
 def _awaits_old_task(slots: Slots, slot: Slot, shut_down: set[str]) -> bool:
-    """Returns whether a new task starts only once the slot's old one has stopped.
+    """Returns whether a slot's new task must wait in READY until the slot's old task has stopped.
 
-    In a graceful replacement, it cannot wait.
+    The new task does not wait in a graceful replacement, where an old task keeps serving until the new task runs.
     """
     if not slots.stopping(slot, shut_down):
         return False
@@ -139,7 +151,10 @@ def _awaits_old_task(slots: Slots, slot: Slot, shut_down: set[str]) -> bool:
 
 
 def with_revisions(slots: Slots, decisions: Decisions) -> Decisions:
-    """Gives each new task the revision of its slot, and drops those of the slots that have none."""
+    """Sets the revision (latest or stable) in each `Create` action of `decisions`, and returns `decisions`.
+
+    A `Create` is dropped if its slot gets no task for now.
+    """
     actions: list[Action] = []
     for action in decisions.actions:
         if not isinstance(action, Create):
@@ -148,7 +163,8 @@ def with_revisions(slots: Slots, decisions: Decisions) -> Decisions:
         revision = slots.revision_for(action.slot)
         if revision is slots.service:
             actions.append(action)
-        elif revision is not None and not revision.has_completed:  # an earlier migration must not run again
+        # A stable revision that has run to completion, such as an earlier migration, must not run again.
+        elif revision is not None and not revision.has_completed:
             actions.append(replace(action, is_stable=True))
     decisions.actions = actions
     return decisions
@@ -158,7 +174,10 @@ def with_revisions(slots: Slots, decisions: Decisions) -> Decisions:
 
 
 def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
-    """Shuts down exited and evicted tasks, and replaces them if the policy allows. Returns their IDs."""
+    """Adds the actions that shut down exited and evicted tasks, and replace them if the restart policy allows.
+
+    Returns the IDs of the tasks that are shut down.
+    """
     shut_down: set[str] = set()
     for slot, live in sorted(slots.live.items()):
         leaving = list(_leaving_tasks(slots, live, decisions))
@@ -169,7 +188,8 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
         is_surplus = _is_surplus(slots, slot)
         create, reason = None, "ended"
         if not (has_successor or is_surplus):
-            # If a slot loses two tasks at once, the up-to-date or else the newer one decides about the restart.
+            # If a slot loses two tasks at once, the restart is decided for the up-to-date task, or else for the newer
+            # task.
             last = max(leaving, key=lambda each: (not slots.is_outdated(each.task), each.task.meta.created_at_unix_ms))
             create, reason = replacement(slots, slot, last.task, last.eviction)
         for task, eviction in leaving:
@@ -182,15 +202,18 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
 
 
 def _leaving_tasks(slots: Slots, live: list[Task], decisions: Decisions) -> Iterator[_Leaving]:
-    """Yields the tasks to shut down now, with the reason unless they have exited. Sets timers for others."""
+    """Yields the live tasks to shut down now, because they have exited or must leave their node.
+
+    For a task that must be shut down later, a timer is added to `decisions`.
+    """
     context = slots.context
     for task in live:
         eviction = eviction_of(task, context)
         if task_states.is_terminal(task):
             if _may_be_repeated(slots, task) and task_states.is_delayed(task, context.now_ms):
-                # It was rejected while being prepared in advance. The restart delay still applies.
+                # The task was rejected while being prepared in advance. Its restart delay still applies.
                 decisions.wake_at(task.not_before_unix_ms)
-            elif task.status.state == task_states.SHUTDOWN:  # its node has stopped it, so it has not failed
+            elif task.status.state == task_states.SHUTDOWN:  # The task's node has stopped it, so it has not failed.
                 yield _Leaving(task, eviction.reason)
             else:
                 yield _Leaving(task, "")
@@ -210,7 +233,10 @@ def _may_be_repeated(slots: Slots, task: Task) -> bool:
 
 
 def _is_surplus(slots: Slots, slot: Slot) -> bool:
-    """Returns whether the service can do without a slot, so that its task needs no replacement."""
+    """Returns whether a slot is no longer needed, after scaling down or because its node is not eligible.
+
+    The task of such a slot gets no replacement.
+    """
     if slots.nodes is None:
         return len(slots.live) + len(slots.context.resting) > slots.desired_count
     # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
@@ -218,9 +244,10 @@ def _is_surplus(slots: Slots, slot: Slot) -> bool:
 
 
 def _stand_ins(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterator[Create]:
-    """Replaces an old task that is lost while it serves beside an unproven revision.
+    """Yields a replacement of the stable revision for an old task that is lost during a start-first update.
 
-    The slot still has a live task, so it would otherwise get none. It would then be down if the new revision failed.
+    This applies while the slot's task of the new revision has yet to take over. Because the slot still has that live
+    task, it would otherwise get no replacement, and would be down if the new revision failed.
     """
     if not shares_slots(slots.service) or is_lost(slot, slots.service):
         return
@@ -241,11 +268,15 @@ def _is_paused(slots: Slots) -> bool:
 
 
 def replacement(slots: Slots, slot: Slot, task: Task, eviction: str) -> tuple[Create | None, str]:
-    """Returns the successor of a task that has ended or is evicted, if it gets one, and the reason."""
+    """Applies the restart policy to a task that has ended or must leave its node.
+
+    Returns the action that creates the replacement, or None if there is none, and the reason for shutting down the old
+    task. `eviction` says why the task must leave its node, and is "" if it has ended on its own.
+    """
     create, reason = _restart(slots, task, eviction, slots.restart_policy(slot))
     is_restart = create is not None and not eviction
     if is_restart and task.spec_version != slots.spec_version_of(slot):
-        # Another revision inherits neither the delay nor the count of failures.
+        # A task of another revision inherits neither the restart delay nor the count of failures.
         return Create(slot, "replaces a finished task of an older revision"), reason
     return create, reason
 
@@ -270,10 +301,14 @@ def _restart(slots: Slots, task: Task, eviction: str, policy: RestartPolicy) -> 
 
 
 def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
-    """Keeps one live task per slot. With start-first, the old task stays until the new one takes over."""
+    """Adds the actions that stop the extra tasks in each slot that has more than one live task.
+
+    With start-first, the old task stays until the new task takes over.
+    """
     for live in slots.live.values():
         left = [task for task in live if task.id not in shut_down]
-        if len(left) < 2 or {task.move.state for task in left} == {LEAVING, ARRIVING}:  # see `rebalance_moves`
+        # `rebalance_moves` handles the two tasks of a move.
+        if len(left) < 2 or {task.move.state for task in left} == {LEAVING, ARRIVING}:
             continue
         best, *others = sorted(left, key=lambda task: _claim_to_slot(slots, task), reverse=True)
         for other in others:
@@ -285,7 +320,8 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
                     break
                 if best.status.state != task_states.RUNNING or _is_last_stable(slots, other):
                     continue
-                if is_update and slots.context.now_ms < slots.takeover_time_ms(best):  # it has yet to pass
+                # The new task has yet to pass the first batch.
+                if is_update and slots.context.now_ms < slots.takeover_time_ms(best):
                     decisions.wake_at(slots.takeover_time_ms(best))
                     continue
             decisions.stop(other, "another task has taken its slot")
@@ -293,7 +329,7 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
 
 
 def _claim_to_slot(slots: Slots, task: Task) -> tuple[bool, bool, int, int, str]:
-    """Returns a sort key. The task with the highest one keeps the slot."""
+    """Returns a sort key for the live tasks of one slot. The task with the highest key keeps the slot."""
     may_stay = task.id not in slots.deferred
     is_up_to_date = not slots.is_outdated(task)
     progress = 0 if task_states.is_terminal(task) else task.status.state
@@ -309,9 +345,9 @@ def _replaces_gracefully(slots: Slots, old: Task, new: Task) -> bool:
 
 
 def _gives_way(slots: Slots, task: Task) -> bool:
-    """Returns whether a paused new revision leaves its slot to the old task.
+    """Returns whether a failed task of the new revision must be stopped so that the old task keeps the slot.
 
-    It would get requests between its crashes.
+    This applies only while the update is paused. The new task would otherwise get requests between its crashes.
     """
     service = slots.service
     slot = slot_of(task)
@@ -327,7 +363,10 @@ def _gives_way(slots: Slots, task: Task) -> bool:
 
 
 def _is_last_stable(slots: Slots, task: Task) -> bool:
-    """Returns whether the canaries would get all requests without a task, as they would just after scaling up."""
+    """Returns whether an old task beside a canary must stay, because no other stable task is serving.
+
+    Without this task, the canaries would get all requests, as can happen just after scaling up.
+    """
     service = slots.context.service
     is_beside_canary = has_canary(service) and task.spec_version == service.previous.spec_version
     if not is_beside_canary or task.id in slots.deferred:
@@ -337,7 +376,10 @@ def _is_last_stable(slots: Slots, task: Task) -> bool:
 
 
 def _track_graceful_replacements(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
-    """Marks the tasks that wait for another to take over, and creates the replacements of a start-first drain."""
+    """Adds the actions that mark or unmark the tasks which serve only until their replacement takes over.
+
+    In a start-first drain, this also creates the replacements.
+    """
     context = slots.context
     replaced = decisions.filled_slots()
     for slot, live in slots.live.items():
@@ -360,7 +402,10 @@ def _track_graceful_replacements(slots: Slots, decisions: Decisions, shut_down: 
 
 
 def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
-    """Lets waiting tasks run once their delay has passed and the slot's old task has stopped."""
+    """Adds the actions that start READY tasks whose restart delay has passed and whose predecessor has stopped.
+
+    For a task that must still wait, a timer is added to `decisions`.
+    """
     context = slots.context
     for slot, live in slots.live.items():
         for task in live:
@@ -369,7 +414,8 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
             if task.not_before_unix_ms > context.now_ms:
                 decisions.wake_at(task.not_before_unix_ms)
                 continue
-            created_ms = task.meta.created_at_unix_ms or context.now_ms  # a task of this step has no time yet
+            # A task created in this step has no creation time yet.
+            created_ms = task.meta.created_at_unix_ms or context.now_ms
             since_ms = max(created_ms, task.not_before_unix_ms, context.leader_since_ms)
             old = slots.stopping(slot, shut_down)
             give_up_waiting_ms = max((since_ms + restart.stop_wait_ms(other) for other in old), default=0)
@@ -383,7 +429,10 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
 
 
 def _match_nodes(slots: Slots, nodes: Iterable[str], decisions: Decisions) -> None:
-    """Creates missing tasks on eligible nodes, and stops tasks on nodes that no longer qualify."""
+    """Adds the actions that give a global service a task on each eligible node that lacks one.
+
+    Tasks on nodes that no longer meet the service's constraints are stopped.
+    """
     replaced = decisions.filled_slots()
     for node_id in nodes:
         is_occupied = node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id)
@@ -412,8 +461,8 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
 def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
     """Returns the slots in the order in which scaling down removes them.
 
-    Slots without a running task go first, then outdated ones, then those on the most crowded nodes, highest first.
-    Canaries are left out.
+    Slots without a running task go first, then outdated slots, then slots on the most crowded nodes, with the highest
+    slot number first. Canaries are left out. A service that stays with its volumes simply loses its highest slots.
     """
     if stays_with_volumes(slots.spec.task):
         # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
@@ -430,13 +479,16 @@ def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
     ranks = []
     for is_outdated, slot in sorted(running, reverse=True):
         ranks.append((is_outdated, per_node[node_of[slot]], slot))
-        per_node[node_of[slot]] -= 1  # as crowded as the node is once this slot has gone
+        per_node[node_of[slot]] -= 1  # Rank the node's next slot by how crowded the node is once this slot has gone.
     stopped = sorted(occupied.difference(node_of), reverse=True)
     return stopped + [slot for *_, slot in sorted(ranks, reverse=True)]
 
 
 def _remove_slots(slots: Slots, decisions: Decisions, removed: set[Slot]) -> None:
-    """Removes all tasks of some slots, and drops the starts and stops that this round has decided for them."""
+    """Adds the actions that remove all tasks of the `removed` slots, when a service is scaled down.
+
+    Any actions in `decisions` that would create, start or stop tasks in these slots are dropped.
+    """
 
     def is_obsolete(action: Action) -> bool:
         return isinstance(action, Create | SetDesired) and slot_of_action(action) in removed

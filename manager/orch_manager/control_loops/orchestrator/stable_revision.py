@@ -1,8 +1,8 @@
-"""Splits off the tasks of the stable revision that share no slot with its new revision.
+"""Splits off the stable revision's tasks that share no slot with the new revision, to reconcile them separately.
 
-They are reconciled on their own.
-Canaries normally take over some slots. If that would leave none for the stable revision, they run in addition to it.
-And a global service keeps the nodes that only the stable revision may use, until the new revision works on another one.
+There are two such cases. Canaries normally take over some slots, but if that would leave no slot for the stable
+revision, they run in additional slots. And a global service keeps running on the nodes that only its stable revision
+may use, until the new revision works on another node.
 """
 
 from __future__ import annotations
@@ -20,9 +20,13 @@ from orch_proto.objects_pb2 import Service
 
 
 def changes_nodes(service: Service) -> bool:
-    """Returns whether the new revision of a global service has another task spec, and other constraints."""
+    """Returns whether a global service's rollout changes both its task spec and its placement constraints.
+
+    The new revision may then run on different nodes from the stable revision.
+    """
     if not (is_global(service) and shares_slots(service)) or service.spec_version == service.previous.spec_version:
-        return False  # a constraint alone applies at once: that is how Swarm's users stop a global service
+        # A change to the constraints alone applies at once, because that is how Swarm's users stop a global service.
+        return False
     return constraints_of(service.spec.task) != constraints_of(service.previous.spec.task)
 
 
@@ -33,7 +37,11 @@ def has_additional_canaries(service: Service, replicas: int) -> bool:
 
 
 def split(context: ServiceContext, replicas: int) -> tuple[ServiceContext | None, ServiceContext]:
-    """Returns those tasks as a service of their own, or None if there are none, and the rest."""
+    """Splits a service's context into (stable part, rest), which are reconciled separately.
+
+    The stable part presents the stable revision as a service of its own, with the tasks that share no slot with the new
+    revision. It is None if no split is needed.
+    """
     service = context.service
     if has_additional_canaries(service, replicas):
         stable = without_new_revision(service)

@@ -15,7 +15,7 @@ from orch_proto.objects_pb2 import Task
 
 
 def decide(context: ServiceContext) -> Decisions:
-    """Returns the next actions for a container."""
+    """Returns the actions that create, start, stop or restart the task of a standalone container."""
     spec = context.service.spec
     decisions = Decisions()
     last = _last_task(context)
@@ -52,13 +52,17 @@ def _last_task(context: ServiceContext) -> Task | None:
 
 
 def _keep_running(context: ServiceContext, task: Task, decisions: Decisions) -> None:
-    """Starts a waiting task, and applies the restart policy to one that has exited or must leave its node."""
+    """Adds the actions for the task of a standalone container that should be running.
+
+    A waiting task is started, and the restart policy is applied to a task that has exited or must leave its node.
+    """
     if not task_states.should_run(task):
         return
     eviction = eviction_of(task, context).reason
     has_ended = bool(eviction) or task_states.is_terminal(task)
     if task_states.is_delayed(task, context.now_ms) or not has_ended:
-        if all(attachment.addresses for attachment in task.networks):  # the allocator adds the fixed ones first
+        # Wait until the allocator has added the static addresses.
+        if all(attachment.addresses for attachment in task.networks):
             start_ready_tasks(Slots(context), decisions, set())
         return
     decision = restart.decide_restart(task, context.tasks, context.service.spec.task.restart, context.now_ms)

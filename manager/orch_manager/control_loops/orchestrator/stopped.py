@@ -1,4 +1,4 @@
-"""Decides about the tasks of a service that `orch stack stop` has stopped."""
+"""Shuts down the tasks of a service that was stopped with `orch stack stop`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ _REASON: Final = "the service is stopped"
 
 
 def decide(context: ServiceContext) -> Decisions:
-    """Empties the slots that have a live task, as scaling to zero does, so that the start fills them again.
+    """Returns the actions that take down all live tasks of a stopped service.
 
-    Other slots keep their history, which says that they have completed or failed for good. So do those of a job, whose
-    restart policy decides about an interrupted task.
+    A slot with a live task loses all its tasks, as in scaling to zero, so that starting the service fills it again.
+    Other slots keep their task history, which shows that they have completed or failed permanently. A job's slots keep
+    their history too, because the restart policy decides what happens to an interrupted task.
     """
     service = context.service
     decisions = Decisions()
@@ -27,7 +28,7 @@ def decide(context: ServiceContext) -> Decisions:
             decisions.stop(task, _REASON)
         else:
             emptied.add(slot_of(task))
-    # Live tasks come last. If the step is cut short, the next one finds their slots again.
+    # Live tasks come last, so that if the step is cut short, the next step finds their slots again.
     for task in sorted(context.tasks, key=task_states.should_run):
         if slot_of(task) in emptied and task.desired_state < task_states.REMOVE:
             decisions.actions.append(SetDesired(task, task_states.REMOVE, _REASON))

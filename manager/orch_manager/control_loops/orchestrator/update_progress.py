@@ -1,7 +1,7 @@
 """Measures how far a rolling update has come: each slot is outdated, in flight or settled, and may have failed.
 
-It works from the tasks and the update status alone. `rolling_update` acts on the result, and `slot_table` explains the
-terms.
+The measurement uses only the tasks and the update status. `rolling_update` acts on the result, and `slot_table`
+explains the terms.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from orch_proto.types_pb2 import HealthState, UpdateConfig
 class UpdateProgress:
     """The slots of an update, grouped by progress."""
 
-    #: No running slot settles before this time.
+    #: When the first batch will have passed, in Unix milliseconds. No running slot settles before then.
     first_batch_end_ms: int
-    #: Slots that wait for their turn.
+    #: Slots whose update has not begun.
     outdated: list[Slot] = field(default_factory=list)
     #: Slots that count against ``parallelism``: their new task is starting, or the wait after it has not ended.
     in_flight: list[Slot] = field(default_factory=list)
@@ -42,14 +42,17 @@ class UpdateProgress:
     settled: list[Slot] = field(default_factory=list)
     #: Slots that count against ``max_failure_ratio``. They may be in flight or settled too.
     failed: list[Slot] = field(default_factory=list)
-    #: Unreachable nodes that still have an old task of a global service.
+    #: The slots of a global service whose node is unreachable and still has an old task.
     away: list[Slot] = field(default_factory=list)
-    #: When the last slot came up, 0 before the first.
+    #: When the most recent slot came up, in Unix milliseconds, or 0 if none has yet.
     last_up_ms: int = 0
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> bool:
-    """Returns whether a new task failed during this update: as a canary, or within the monitoring period or delay."""
+    """Returns whether a task of the new revision has crashed in a way that counts as a failure of the update.
+
+    A crash counts if the task is a canary, never came up, or crashed within the update's `monitor` period or `delay`.
+    """
     started_ms = service.update_status.started_at_unix_ms
     has_crashed = task_states.has_failed(task) and not restart.was_lost(task)
     if not has_crashed or task.status.timestamp_unix_ms < started_ms:
@@ -61,17 +64,20 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
         # Without a health check, a task can exit before its RUNNING status is ever reported.
         up_ms = task.status.container.started_at_unix_ms
     if not up_ms:
-        return True  # it never came up
+        return True  # The task never came up.
     return task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
 
 
 def up_since_ms(task: Task) -> int:
-    """Returns the time from which the delay after a running task counts."""
+    """Returns when a running task came up, in Unix milliseconds. The update's `delay` counts from this time."""
     return max(task.status.timestamp_unix_ms, task.status.container.started_at_unix_ms)
 
 
 def _first_batch_end_ms(slots: Slots) -> int:
-    """Returns until when no further batch begins, so that an early crash leaves the other replicas running."""
+    """Returns when the update's first batch ends, in Unix milliseconds, or 0 if there is nothing to wait for.
+
+    No further batch begins before then, so that an early crash leaves the other replicas running.
+    """
     context = slots.context
     if context.resting_done or has_canary(context.service):
         return 0
@@ -79,15 +85,17 @@ def _first_batch_end_ms(slots: Slots) -> int:
 
 
 def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
-    """Counts the slots that lack a node through no fault of the update, while a task with the same needs runs.
+    """Counts the slots whose task cannot be scheduled for reasons that have nothing to do with the update.
 
-    These are outdated slots, added ones, and those whose node was lost or drained meanwhile.
+    The update does not wait for that many slots. They are outdated slots, newly added slots, and slots whose node was
+    lost or drained meanwhile. A slot counts only if a task with the same placement rules and reservations is running,
+    which shows that the cluster merely lacks room.
     """
     if not any(map(is_unplaced, slots.context.tasks)):
         return 0
     serving = list(filter(task_states.is_serving, slots.context.tasks))
     met = set(map(_needs, serving))
-    # A new revision that runs nowhere must not continue to what may be the last working replica.
+    # If the new revision runs nowhere yet, the update must not continue to what may be the last working replica.
     is_tried = not has_new_revision(slots.service) or any(belongs_to(task, slots.service) for task in serving)
 
     def lacks_only_room(task: Task) -> bool:
@@ -104,14 +112,15 @@ def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
 
 
 def _needs(task: Task) -> tuple[bytes, bytes]:
-    """Returns what a task asks of its node, as a key."""
+    """Returns a task's placement rules and resource reservations, serialised as a hashable key."""
     return task.spec.placement.SerializeToString(), task.spec.resources.reservations.SerializeToString()
 
 
 def _left_without_node(slots: Slots) -> set[Slot]:
-    """Returns the slots that the update does not wait for.
+    """Returns the slots whose new task has no node, and that the update treats as settled instead of waiting.
 
-    They need not be those that had no node before, because a waiting task takes the first node that becomes free.
+    Their number is limited to `unplaced_before`. They need not be the same slots that had no node before, because a
+    waiting task takes the first node that becomes free.
     """
     service = slots.context.service
     if has_canary(service) or not service.update_status.unplaced_before:
@@ -142,17 +151,21 @@ def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
     started_ms = context.service.update_status.started_at_unix_ms
     created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
     if awaits_promotion(context.service):
-        return max(started_ms, *created_ms)  # a canary may be replaced days later, when its node fails
+        # A canary may be replaced days later, when its node fails, so count from the newest task.
+        return max(started_ms, *created_ms)
     has_node = not any(is_unplaced(task) and task_states.should_run(task) for task in new)
     if context.service.update_status.unplaced_before and has_node:
-        # The slot may have been passed over for a long time before a node became free.
+        # The slot may have waited a long time for a node, so count from the last change to its tasks.
         return max(started_ms, *(task.meta.updated_at_unix_ms or context.now_ms for task in new))
-    # After a rollback, the slot's history holds tasks of this revision from before the update.
+    # After a rollback, the slot's history also has tasks of this revision from before the update.
     return min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
 
 
 def measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> UpdateProgress:
-    """Groups the slots by their progress, and sets a timer in `decisions` for when that may change."""
+    """Groups the slots of a rolling update by their progress: outdated, in flight, settled or failed.
+
+    Also adds a timer to `decisions` for the next time at which the result may change.
+    """
     progress = UpdateProgress(_first_batch_end_ms(slots))
     without_node = _left_without_node(slots)
     for slot in sorted(slots.all):
@@ -166,7 +179,10 @@ def measure(slots: Slots, config: UpdateConfig, decisions: Decisions) -> UpdateP
 def _measure_slot(
     slots: Slots, slot: Slot, config: UpdateConfig, progress: UpdateProgress, decisions: Decisions
 ) -> None:
-    """Adds a slot to its groups in `progress`, and sets a timer for when that may change."""
+    """Classifies one slot of a rolling update, and adds it to the matching lists in `progress`.
+
+    Also adds a timer to `decisions` for the time at which the slot's classification may change.
+    """
     context = slots.context
     live = slots.live.get(slot, [])
     current = [task for task in live if not slots.is_outdated(task)]
@@ -184,7 +200,7 @@ def _measure_slot(
     failures = [task for task in members if _failed_in_update(task, config, context.service)]
     has_failed = is_overdue or bool(failures)
 
-    # A global service's node that accepts no new task is skipped. Only an unreachable one is waited for.
+    # A global service's node that accepts no new task is skipped. The update only waits for an unreachable node.
     if has_failed and slots.accepts_new_task(slot):
         progress.failed.append(slot)
         if failures and waits_until(_delay_end_ms(slots, config, failures), context, decisions):
@@ -194,7 +210,7 @@ def _measure_slot(
     elif running:
         _measure_running(context, running, config, progress, decisions)
     elif has_run_once:
-        progress.settled.append(slot)  # its next run may be hours away
+        progress.settled.append(slot)  # The periodic task has run once, and its next run may be hours away.
     elif current and slots.accepts_new_task(slot):
         progress.in_flight.append(slot)
     elif live and slots.accepts_new_task(slot):
@@ -206,7 +222,10 @@ def _measure_slot(
 
 
 def _attempts(slots: Slots, slot: Slot) -> list[Task]:
-    """Returns a slot's tasks of the latest revision, including finished ones, unless it is the stable revision's."""
+    """Returns a slot's tasks of the service's latest revision, including finished tasks.
+
+    The list is empty if the slot stays on the stable revision.
+    """
     if slots.is_stable(slot):
         return []
     return [task for task in slots.all[slot] if belongs_to(task, slots.context.service)]
@@ -215,7 +234,11 @@ def _attempts(slots: Slots, slot: Slot) -> list[Task]:
 def _measure_running(
     context: ServiceContext, running: list[Task], config: UpdateConfig, progress: UpdateProgress, decisions: Decisions
 ) -> None:
-    """Files a slot in which a task of the right revision runs."""
+    """Adds a slot with a running, up-to-date task to `progress`, as in flight or as settled.
+
+    The slot is in flight until the update's `delay` and first batch are over, or until its node has applied new limits.
+    It counts as failed if the limits are not applied by the progress deadline.
+    """
     slot = slot_of(running[0])
     started_ms = context.service.update_status.started_at_unix_ms
     if any(map(task_states.awaits_limits, running)):
@@ -237,7 +260,7 @@ def _measure_running(
 
 
 def waits_until(at_ms: int, context: ServiceContext, decisions: Decisions) -> bool:
-    """Returns whether a time is still to come, and sets a timer for it if so."""
+    """Returns whether `at_ms` is still in the future, and if so adds a timer for that time to `decisions`."""
     if context.now_ms < at_ms:
         decisions.wake_at(at_ms)
     return context.now_ms < at_ms

@@ -30,7 +30,7 @@ from orch_proto.types_pb2 import UpdateState
 
 
 def apply(transaction: Transaction, service: Service, action: Action, ids: IdSource) -> None:
-    """Stages the one task that an action creates or changes."""
+    """Applies one of the orchestrator's actions, by staging the task that it creates or changes."""
     if isinstance(action, Create):
         _create(transaction, service, action, ids.new())
     elif isinstance(action, SetDesired):
@@ -78,7 +78,8 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
             transaction.stage(edited)
         service = without_new_revision(service)
     elif takes_volumes(action.slot, service):
-        # The new revision may convert the files, so the stable revision of its pod must never return to this slot.
+        # The new revision may convert the files in the slot's volumes, so the stable revision of its pod must never
+        # return to this slot.
         for member in rollout_members(transaction, transaction.edit(Service, service.id)):
             if has_fallback(member) and not is_lost(action.slot, member):
                 edited = copy_of(member)
@@ -122,7 +123,7 @@ def _set_limits(transaction: Transaction, service: Service, action: SetLimits) -
 
 
 def set_desired(transaction: Transaction, action: SetDesired) -> None:
-    """Raises a task's desired state. It is never lowered."""
+    """Advances a task's desired state, for example to SHUTDOWN. Does nothing if the task is already that far."""
     current = transaction.get(Task, action.task.id)
     if current is None or current.desired_state >= action.desired_state:
         return
@@ -132,7 +133,8 @@ def set_desired(transaction: Transaction, action: SetDesired) -> None:
     task.awaits_proxy |= action.awaits_proxy
     task.graceful_replacement_since_unix_ms = 0
     if is_standalone(task) and (container := transaction.get(Service, task.service_id)):
-        task.spec.standalone.CopyFrom(container.spec.task.standalone)  # says how to stop it
+        # The container's current settings say how to stop the task.
+        task.spec.standalone.CopyFrom(container.spec.task.standalone)
     # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.
     if not task_states.is_terminal(task) and action.desired_state > task_states.RUNNING:
         task_states.set_message(task, action.reason)
@@ -140,7 +142,10 @@ def set_desired(transaction: Transaction, action: SetDesired) -> None:
 
 
 def write_update_state(transaction: Transaction, service: Service, change: rolling_update.SetUpdateState) -> None:
-    """Records the new state of an update, and restores the previous spec if it rolls back."""
+    """Stores the new status of a service's rolling update, and restores the previous spec if it rolls back.
+
+    A rollback includes the pod's sidecars. If something prevents the rollback, the update is paused instead.
+    """
     current = transaction.get(Service, service.id)
     assert current is not None
     members = rollout_members(transaction, current)

@@ -1,1 +1,1 @@
-"""Finds the routes whose requests fail."""
+"""Detects the HTTP routes whose requests are failing, and diagnoses the cause."""

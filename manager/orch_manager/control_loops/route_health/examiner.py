@@ -1,4 +1,7 @@
-"""Has tasks examined on their nodes, because a control loop cannot wait for an answer."""
+"""Asks nodes to diagnose the tasks of failing routes, on behalf of the route health loop.
+
+The calls run in the background, because a control loop cannot wait for a node's response.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ _MOST_WAITING: Final = 256
 
 
 class TaskExaminer:
-    """Runs a few probes at a time. `ask` sends a call to the node with an ID."""
+    """A worker pool that asks nodes to diagnose why requests to a task fail, a few probes at a time.
+
+    `ask` takes a node ID and a call, sends the call to that node, and returns the result.
+    """
 
     def __init__(self, ask: Callable[[str, NodeCall], Awaitable[NodeCallResult]]) -> None:
         self._ask = ask
@@ -25,11 +31,11 @@ class TaskExaminer:
         self._waiting: asyncio.Queue[Probe] = asyncio.Queue(_MOST_WAITING)
 
     def submit(self, probe: Probe) -> None:
-        """Queues a probe, from any thread. If too many wait, it ends without an answer."""
+        """Queues a probe. Thread-safe. If the queue is full, the probe is marked as done without findings."""
         self._event_loop.call_soon_threadsafe(self._enqueue, probe)
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Sends the queued probes to their nodes and records the findings, until cancelled."""
         async with TaskGroup() as group:
             for _ in range(_AT_ONCE):
                 group.create_task(self._work(), name="task-examination")

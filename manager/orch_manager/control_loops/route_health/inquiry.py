@@ -1,4 +1,4 @@
-"""Decides which tasks of a failing route to examine and when, and what the answers prove. No I/O."""
+"""Diagnoses a failing route: decides which of its tasks to probe and when, and what the results prove. No I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orch_proto.objects_pb2 import FailingRoute, Service, Task
 
 _ACCEPTS: Final = types.TASK_FINDING_ACCEPTS_LOCALLY
 _TASKS: Final = 3
-#: After this many examinations with the same result, each is followed by a pause.
+#: After `_SETTLED` examinations with the same result, further examinations are `_PAUSE_S` seconds apart.
 _SETTLED, _PAUSE_S = 4, 15
 #: Errors may be reported this long after they have happened.
 _LATE_S: Final = 10
@@ -23,7 +23,7 @@ _UNCHECKED_S: Final = 60
 
 
 class Conclusion(NamedTuple):
-    """What was found, and on which node."""
+    """The diagnosis of a failing route: the finding that explains the errors, and the node on which it was found."""
 
     finding: types.TaskFinding.ValueType = types.TASK_FINDING_UNSPECIFIED
     node_id: str = ""
@@ -31,36 +31,45 @@ class Conclusion(NamedTuple):
 
 @dataclass(slots=True)
 class Probe:
-    """The examination of one task. `TaskExaminer` completes it from another thread."""
+    """A request to a node to diagnose one task of a failing route, and its result.
+
+    `TaskExaminer` fills in the result from another thread.
+    """
 
     task: Task
-    #: 0 if the task's revision may listen elsewhere.
+    #: The port to try connecting to, or 0 if the task's revision may listen on another port.
     port: int
-    #: None if its node has not answered.
+    #: What the task's node has found, or None if the node has not answered.
     findings: Collection[types.TaskFinding.ValueType] | None = None
     is_done: bool = False
 
 
 @dataclass(slots=True)
 class Inquiry:
-    """The examinations of one route. Its conclusion changes when two in a row agree."""
+    """The state of the diagnosis of one failing route, whose tasks are examined (probed) repeatedly.
+
+    `conclusion` changes only when two examinations in a row agree.
+    """
 
     conclusion: Conclusion = Conclusion()  # noqa: RUF009 -- immutable
     #: The monotonic time of the last answer.
     answered_s: float = -math.inf
     _latest: Conclusion | None = None
-    #: How many examinations in a row have had that result.
+    #: How many examinations in a row have had the result in `_latest`.
     _repeats: int = 0
-    #: Since when the tasks have been accepting connections from inside.
+    #: Since when (in monotonic seconds) all probed tasks have been accepting local connections.
     _accepting_since_s: float = math.inf
     _probes: Sequence[Probe] = ()
 
     def is_due(self, now_s: float) -> bool:
-        """Returns whether to `begin` an examination."""
+        """Returns whether it is time to probe the route's tasks again, which the caller does with `begin`."""
         return not self._probes and (self._repeats < _SETTLED or now_s - self.answered_s >= _PAUSE_S)
 
     def begin(self, service: Service, route: FailingRoute, serving: Iterable[Task]) -> Sequence[Probe]:
-        """Returns the probes to run. They go to the same tasks each time, so that their answers can agree."""
+        """Starts an examination of a failing route, and returns a probe for each of up to three serving tasks.
+
+        The same tasks are chosen each time, so that the results of successive examinations can agree.
+        """
 
         def rank(task: Task) -> tuple[bool, bool, str]:
             return task.spec_version not in route.spec_versions, not task.status.paused, task.id
@@ -69,13 +78,13 @@ class Inquiry:
         return self._probes
 
     def collect(self, route: FailingRoute, cut_off: Collection[str], last_bad_s: float, now_s: float) -> None:
-        """Takes the answers, if all are in.
+        """Updates the route's diagnosis from the current probes, once all of them have finished.
 
         Args:
             route: the route's stored failure.
-            cut_off: the IDs of the nodes whose proxies connect to no task.
+            cut_off: the IDs of the nodes whose proxies cannot connect to any task.
             last_bad_s: the monotonic time of the last errors.
-            now_s: the monotonic time.
+            now_s: the current monotonic time.
         """
         if not all(probe.is_done for probe in self._probes):
             return
@@ -114,7 +123,7 @@ def _conclude(route: FailingRoute, probes: Sequence[Probe], cut_off: Collection[
 def _shows(probe: Probe, finding: types.TaskFinding.ValueType, cut_off: Collection[str]) -> bool:
     if finding == types.TASK_FINDING_PAUSED:
         return probe.task.status.paused
-    # The network between nodes is not to blame if the proxy beside the task cannot connect either.
+    # The network between nodes is not to blame if the proxy on the task's own node cannot connect either.
     if finding == _ACCEPTS and (not cut_off or probe.task.node_id in cut_off):
         return False
     return finding in (probe.findings or ())

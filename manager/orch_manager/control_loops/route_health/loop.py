@@ -1,4 +1,7 @@
-"""Stores the failures that `rule` finds in `Service.failing_routes`. It sleeps while no route has errors."""
+"""The control loop that records in `Service.failing_routes` which routes have too many failed requests.
+
+`rule` decides when a route is failing. The loop sleeps while no route has errors.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,11 @@ from orch_proto.types_pb2 import Route
 
 
 class RouteHealthChecker:
-    """The control loop that decides which routes are failing.
+    """The control loop that decides which routes are failing, from the request results of the ingress nodes.
 
     Args:
-        results: what the ingress nodes have reported.
-        examine: starts the examination of a task.
+        results: the successes and errors that the ingress nodes have reported.
+        examine: starts a probe, which diagnoses a task on its node.
         clock: the time source.
         period_ms: returns the time between two reports of a node.
     """
@@ -41,16 +44,21 @@ class RouteHealthChecker:
         self._examine = examine
         self._clock = clock
         self._period_ms = period_ms
-        #: By service ID. A service stays until its stored failures are gone too.
+        #: The open incidents, by service ID and route. A service keeps its entry until its stored failures are gone
+        #: too.
         self._incidents: dict[str, dict[HostAndPath, Incident]] = {}
         results.watched = self._incidents.keys()
-        #: The services whose incidents must be compared with the store, and all services with a task that has started.
+        #: The IDs of the services whose incidents must be compared with the store, and (in `_started`) of all services
+        #: with a task that has just started.
         self._dirty: set[str] = set()
         self._started: set[str] = set()
         self._period_ends_s = -math.inf
 
     def reset(self, reader: StoreReader) -> None:
-        """Takes over the stored failures. The incidents stay, because a step may only have been undone."""
+        """Creates an incident for each failing route that is recorded in the store, as after an election.
+
+        Existing incidents are kept, because the reset may only be due to a step that was rolled back.
+        """
         now_s = self._clock.monotonic_s()
         for service in reader.all(Service):
             for failure in service.failing_routes:
@@ -61,7 +69,7 @@ class RouteHealthChecker:
         self._dirty = set(self._incidents)
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Notes the changes that may end an incident."""
+        """Tracks the changes to services and tasks that may end a route's incident, such as a new serving task."""
         if kind is Service and object_id in self._incidents:
             self._dirty.add(object_id)
         elif self._incidents and isinstance(new, Task) and _is_serving(old) != _is_serving(new):
@@ -71,11 +79,11 @@ class RouteHealthChecker:
                 self._started.add(new.service_id)
 
     def has_work(self) -> bool:
-        """Returns whether a troubled service has changed, or a period has ended."""
+        """Returns whether a change may affect a route with errors, or the next periodic evaluation is due."""
         return bool(self._dirty or self._started) or self._is_due()
 
     def step(self, transaction: Transaction) -> int | None:
-        """Evaluates the requests once per period, and stores the failures that have changed."""
+        """Evaluates the routes' request results once per period, and stores any change to the failing routes."""
         now_s = self._clock.monotonic_s()
         if self._is_due():
             self._period_ends_s = now_s + max(self._period_ms(), defaults.HEARTBEAT_PERIOD_MS) / 1000
@@ -124,7 +132,11 @@ class RouteHealthChecker:
                     self._examine(probe)
 
     def _note_repairs(self, reader: StoreReader) -> None:
-        """A new task of the service or of one that it uses may be the repair. Waking up repairs nothing."""
+        """Marks a service's route incidents as possibly repaired when a relevant task has started.
+
+        The new task may belong to the service itself, or to a service that it uses. A task that may only have started
+        because its service woke from scale to zero does not count.
+        """
         by_owner: dict[str, list[Service]] = {}
         for service_id in self._started:
             service = reader.get(Service, service_id)
@@ -153,7 +165,8 @@ class RouteHealthChecker:
 
     def _drop_obsolete(self, reader: StoreReader, service: Service, incidents: dict[HostAndPath, Incident]) -> None:
         revisions = {task.spec_version for task in reader.find(Task, service_id=service.id) if _is_serving(task)}
-        # Nothing has worked yet that could be broken. A start that fails or takes too long is a problem of its own.
+        # On a service's first start, nothing has worked yet that could be broken. A start that fails or takes too long
+        # is reported as a separate problem.
         is_first_start = desired_tasks(service) and not revisions and not service.HasField("stable_revision")
         routes = _routes(service)
         for key, incident in list(incidents.items()):
@@ -174,7 +187,10 @@ def _uses_any(reader: StoreReader, service: Service, members: list[Service]) -> 
 
 
 def _may_have_woken(service: Service) -> bool:
-    """A sidecar wakes with its main service."""
+    """Returns whether a service's new task may be due to waking from scale to zero.
+
+    That includes every sidecar, because a sidecar wakes with its main service.
+    """
     return bool(service.spec.idle_after_ms or sidecar_target(service.spec.task))
 
 

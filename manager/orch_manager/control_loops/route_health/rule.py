@@ -18,21 +18,27 @@ from orch_proto.objects_pb2 import FailingRoute
 from orch_proto.types_pb2 import TASK_FINDING_THROTTLED, Route
 
 _DURATION_S: Final = defaults.ROUTE_FAILING_MS / 1000
-#: The figures come from the last few periods. A quiet route needs more of them to have enough errors.
+#: The error figures come from a window of the last few reporting periods. The window grows for a quiet route, until it
+#: contains enough errors.
 _FEWEST_PERIODS, _MOST_PERIODS, _ENOUGH_ERRORS = 4, 60, 20
-#: Recovery takes this many periods without trouble. One of them may merely lack the report of a node.
+#: Recovery takes this many periods in a row without too many errors. A single such period may merely lack the report of
+#: a node.
 _CALM_PERIODS: Final = 3
-#: It also needs enough successes that the old error rate would have caused this many errors.
+#: Recovery also needs enough successes that the old error rate would have caused this many errors.
 _MISSING_ERRORS: Final = 3
 #: Errors may be reported this many periods after a repair.
 _LATE_PERIODS: Final = 2
-#: The stored percentage is rounded to the first of these, and is replaced when it is off by the second.
+#: The stored error percentage is rounded to a multiple of `_PERCENT_STEP`, and is replaced when it is off by
+#: `_MARKED_CHANGE`.
 _PERCENT_STEP, _MARKED_CHANGE = 5, 20
 
 
 @dataclass(slots=True)
 class Incident:
-    """The errors of one route, from the first until it has recovered. Most never mark the route as failing."""
+    """Tracks the errors of one route, from the first bad reporting period until the route has recovered.
+
+    Most incidents end without the route being marked as failing.
+    """
 
     route: Route
     since_unix_ms: int
@@ -42,17 +48,20 @@ class Incident:
     inquiry: Inquiry = field(default_factory=Inquiry)
     _alarm: Alarm = field(default_factory=Alarm)
     _decided_s: float = -math.inf
-    #: The last periods with requests, oldest first.
+    #: The results of the last periods that had requests, oldest first.
     _periods: list[Results] = field(default_factory=list)
-    #: Their sum as of the last bad one.
+    #: The sum of `_periods`, as of the last period with too many errors.
     _recent: Results = field(default_factory=Results)
-    #: The periods and the successes since then.
+    #: The number of periods, and of successful requests, since the last period with too many errors.
     _calm_periods: int = 0
     _successes: int = 0
     _periods_since_repair: float = math.inf
 
     def record(self, results: Results, now_s: float) -> None:
-        """Takes the results of a period, also of one without requests."""
+        """Adds one reporting period's request results, and marks the route as failing if its errors persist.
+
+        It must also be called for a period without requests.
+        """
         self._periods_since_repair += 1
         if results.errors or results.successes:
             self._keep(results)
@@ -63,8 +72,9 @@ class Incident:
         self.last_bad_s = now_s
         self._calm_periods = self._successes = 0
         self._recent = combined(self._periods)
-        # Only a period with errors of its own is a reading, so a burst does not last by staying in the sum.
-        # A node counts requests as unanswered only after it has waited itself.
+        # Only a period with errors of its own feeds the alarm, so that a short burst does not seem to last by staying
+        # in the sum. Unanswered requests raise the alarm at once, because the node has already waited before it counts
+        # them.
         duration_s = 0 if _main_cause(self._recent) == FailingRoute.CAUSE_NO_ANSWER else _DURATION_S
         self._alarm = self._alarm.after(now_s, is_bad=True, duration_s=duration_s)
         is_due = self._alarm.is_raised and now_s - self._decided_s >= _DURATION_S
@@ -74,26 +84,30 @@ class Incident:
             self._decided_s = now_s
 
     def collect_findings(self, now_s: float) -> None:
-        """Adds what the examinations have shown to the route's failure."""
-        # After an election, the stored finding stands until there are errors to compare the answers with.
+        """Collects the results of probing the route's tasks, and copies the diagnosis into `failure`."""
+        # After an election, the stored finding is kept until there are errors to compare the probes' results with.
         if self.failure is None or not self._recent.errors:
             return
         self.inquiry.collect(self.failure, _cut_off_nodes(self._recent), self.last_bad_s, now_s)
-        self.failure = copy(self.failure)  # it may be part of a stored service
+        # Copy the failure, because it may be part of a stored service, which must not be modified.
+        self.failure = copy(self.failure)
         self.failure.finding, self.failure.finding_node_id = self.inquiry.conclusion
 
     @property
     def reporting_node_ids(self) -> set[str]:
-        """The nodes whose proxies have had the errors."""
+        """The IDs of the ingress nodes whose proxies have reported the route's recent errors."""
         return {node_id for node_id, errors in self._recent.errors_by_node.items() if errors}
 
     def note_repair(self) -> None:
-        """Lets a failure end without successes, because something has happened that may have removed its cause."""
+        """Records that something may have fixed the route, such as a new task of its service.
+
+        The failure can then end as soon as the errors stop, without waiting for successful requests.
+        """
         if self.failure is not None and not self._outlasts_tasks():
             self._periods_since_repair = 0
 
     def is_over(self, now_s: float) -> bool:
-        """Returns whether the route has recovered, or nothing is known about it any more."""
+        """Returns whether the incident can be closed, because the route has recovered or has long had no errors."""
         if self._recent.errors and not is_bad(self._recent, is_raised=True):
             return True  # stray errors among many successes
         if self._calm_periods < _CALM_PERIODS:
@@ -104,10 +118,14 @@ class Incident:
         return has_recovered or is_repaired or now_s - self.last_bad_s >= defaults.ROUTE_SILENCE_MS / 1000
 
     def is_superseded(self, serving_revisions: set[int], *, has_new_task: bool) -> bool:
-        """Returns whether the tasks that serve now are not to blame, so that no requests need to show it."""
+        """Returns whether the tasks that caused the route's errors have been replaced.
+
+        If so, the incident can be closed without waiting for successful requests. `serving_revisions` has the
+        `spec_version` of each task that serves now.
+        """
         if not serving_revisions:
             return False
-        if self.failure is not None and not self._recent.errors:  # it is from an earlier leader
+        if self.failure is not None and not self._recent.errors:  # The failure was recorded by an earlier leader.
             cause, revisions = self.failure.cause, set(self.failure.spec_versions)
         else:
             cause, revisions = _main_cause(self._recent), self._recent.failing_revisions
@@ -116,7 +134,10 @@ class Incident:
         return bool(revisions) and revisions.isdisjoint(serving_revisions)
 
     def _outlasts_tasks(self) -> bool:
-        """The replacement of a starved task has the same limit."""
+        """Returns whether the route's errors would continue with a new task, because its tasks are throttled.
+
+        The replacement of a throttled task has the same resource limit.
+        """
         return self.inquiry.conclusion.finding == TASK_FINDING_THROTTLED
 
     def _keep(self, results: Results) -> None:
@@ -149,7 +170,11 @@ class Incident:
 
 
 def is_bad(results: Results, *, is_raised: bool = False) -> bool:
-    """Returns whether too many requests fail. Queued ones fail only after a long wait, so they start the clock too."""
+    """Returns whether too many of the requests in `results` have failed.
+
+    The threshold is halved if the route is already marked as failing (`is_raised`). Queued requests without any success
+    also count as bad, because they fail only after a long wait.
+    """
     limit = defaults.ROUTE_FAILING_PERCENT / 2 if is_raised else defaults.ROUTE_FAILING_PERCENT
     return results.error_percent >= limit or (results.has_queued_requests and not results.successes)
 
@@ -159,7 +184,10 @@ def _main_cause(results: Results) -> FailingRoute.Cause.ValueType:
 
 
 def _only_failing_node(results: Results) -> str:
-    """Returns the ID of the node that has nearly all errors, if the others have had enough requests to tell."""
+    """Returns the ID of the one ingress node that has nearly all of a route's errors, or "".
+
+    A node is named only if the other nodes have served enough requests to show that they are not affected.
+    """
     node_id, errors = results.errors_by_node.most_common(1)[0]
     successes = results.successes_by_node[node_id]
     expected_elsewhere = (results.successes - successes) * errors / (errors + successes)
@@ -168,7 +196,7 @@ def _only_failing_node(results: Results) -> str:
 
 
 def _cut_off_nodes(results: Results) -> set[str]:
-    """Returns the IDs of the nodes whose proxies connect to no task at all."""
+    """Returns the IDs of the ingress nodes whose proxies cannot connect to any of a route's tasks."""
     return {
         node_id
         for node_id, count in results.unconnected_by_node.items()

@@ -1,10 +1,9 @@
-"""Finds the fewest moves that rebalance tasks, without any I/O. See docs/decisions/0087-rebalance.md.
+"""Finds the fewest moves that rebalance tasks across nodes, without any I/O. See docs/decisions/0087-rebalance.md.
 
-Rebalancing one service at a time can leave the nodes uneven, so all services are solved together as a flow problem.
-
-Tasks flow from their service, through its spread preferences and their node, into one sink. Each arc costs the square
-of its tasks, weighted in the scheduler's order of ranking, and a move costs least of all. Pushing tasks round cycles of
-negative cost, until none is left, gives a flow of minimum cost (Klein's cycle cancelling).
+Rebalancing one service at a time can leave the nodes uneven, so all services are solved together as a minimum-cost flow
+problem. Tasks flow from their service, through its spread preferences and their node, into one sink. Each arc costs the
+square of its task count, weighted in the scheduler's order of ranking, and a move costs least of all. Pushing tasks
+round cycles of negative cost, until no such cycle is left, gives a flow of minimum cost (Klein's cycle cancelling).
 """
 
 from __future__ import annotations
@@ -20,18 +19,19 @@ from orch_manager.control_loops.scheduler.pods import as_one_task
 from orch_model.services.constraints import preference_value
 from orch_proto.objects_pb2 import Task
 
-#: The factor between two levels of the ranking. No sum of lower costs reaches it.
+#: The cost factor between two levels of the ranking. It is so large that no sum of lower-level costs reaches it.
 _WEIGHT: Final = 1 << 40
-#: A service's ID followed by values of its spread preferences, a `_node_vertex`, or the sink.
+#: A vertex of the flow graph: a service's ID followed by values of its spread preferences, a `_node_vertex`, or the
+#: sink.
 _Vertex = tuple[str, ...]
 _SINK: Final[_Vertex] = ()
 
 
 class Movable:
-    """The tasks of one service that may move.
+    """The tasks of one service that a rebalance may move, and what each of them requires of a node.
 
     Args:
-        pod: one task of the service, and one of each of its sidecars.
+        pod: one task of the service, and one task of each of its sidecars.
     """
 
     def __init__(self, pod: Sequence[Task]) -> None:
@@ -41,7 +41,7 @@ class Movable:
         self.needs = [Requirements.from_task(task) for task in (self.whole, *pod[1:])]
 
     def rejection(self, info: NodeInfo) -> str:
-        """Returns why a node cannot take a further task, or an empty string."""
+        """Returns why a node cannot take another task of this service with its sidecars, or "" if it can."""
         for needs in self.needs:
             if reason := first_rejection(needs, info).reason:
                 return reason
@@ -50,13 +50,16 @@ class Movable:
 
 @dataclass(slots=True, eq=False)
 class _Arc:
-    """A number of tasks. A step of 1 adds one, and a step of -1 takes one away."""
+    """An arc of the rebalancing flow graph, which carries `count` tasks at a cost of `weight` * `count` squared.
+
+    In its methods, a `step` of 1 adds a task, and a `step` of -1 takes one away.
+    """
 
     weight: int
     count: int
 
     def cost(self, step: int) -> int:
-        """Returns how much a step changes the weighted square of the count."""
+        """Returns how much the arc's cost would change if one task were added (1) or removed (-1)."""
         return self.weight * (2 * step * self.count + 1)
 
     def allows(self, step: int) -> bool:
@@ -68,12 +71,12 @@ class _Arc:
 
 @dataclass(slots=True, eq=False)
 class _Share(_Arc):
-    """The tasks of one service on one node."""
+    """The arc of the flow graph that carries the tasks of one service on one node."""
 
     info: NodeInfo
     group: Movable
     movable: list[Task]
-    #: How many tasks have arrived. Negative if some have left.
+    #: The net number of tasks that the plan moves onto this node. Negative if it moves tasks away.
     gain: int = 0
 
     def cost(self, step: int) -> int:
@@ -86,7 +89,10 @@ class _Share(_Arc):
         return self.gain < 0 or not self.group.rejection(self.info)
 
     def push(self, step: int) -> None:
-        """Reserves room for each arrival. What leaves frees none, so that the moves can happen in any order."""
+        """Adds (1) or removes (-1) one task on this node in the plan, reserving resources for an arriving task.
+
+        A task that leaves the node frees no resources, so that the moves can happen in any order.
+        """
         self.count += step
         self.gain += step
         example = self.group.whole
@@ -106,11 +112,11 @@ def _node_vertex(node_id: str) -> _Vertex:
 
 
 def plan_moves(movable: Sequence[Movable], nodes: NodeSet) -> list[tuple[Task, str]]:
-    """Returns the tasks that should move, each with the ID of its new node.
+    """Plans a rebalance, and returns the tasks that should move, each with the ID of its new node.
 
     Args:
         movable: the tasks that may move, grouped by service.
-        nodes: all nodes and tasks. It is changed.
+        nodes: all nodes and their tasks. It is modified, because room is reserved for the arriving tasks.
     """
     arcs: dict[tuple[_Vertex, _Vertex], _Arc] = {
         (_node_vertex(node_id), _SINK): _Arc(_WEIGHT, info.staying_pods) for node_id, info in nodes.infos.items()
@@ -151,7 +157,10 @@ def plan_moves(movable: Sequence[Movable], nodes: NodeSet) -> list[tuple[Task, s
 
 
 def _move_greedily(paths: Mapping[_Share, Sequence[_Arc]], least_saving: int) -> None:
-    """Moves a service's tasks from its fullest node to its emptiest. That leaves few cycles, which are slow to find."""
+    """Moves one service's tasks in the plan from its fullest node to its emptiest, while that lowers the cost.
+
+    Each move must save more than `least_saving`. This greedy pass leaves few negative cycles, which are slow to find.
+    """
     while True:
         ranked = sorted(paths, key=lambda share: [arc.count for arc in paths[share]])
         source = next((paths[share] for share in reversed(ranked) if share.allows(-1)), ())
@@ -167,7 +176,10 @@ def _move_greedily(paths: Mapping[_Share, Sequence[_Arc]], least_saving: int) ->
 
 
 def _cancel_cycles(arcs: Mapping[tuple[_Vertex, _Vertex], _Arc]) -> bool:
-    """Runs Bellman-Ford, and pushes a task round each cycle that it closes. Returns whether there was one."""
+    """Finds negative-cost cycles in the flow graph with Bellman-Ford, and pushes one task round each of them.
+
+    Returns whether any cycle was found.
+    """
     graph = defaultdict(list)
     for (tail, head), arc in arcs.items():
         graph[tail].append((head, arc, 1))

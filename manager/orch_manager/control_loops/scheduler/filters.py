@@ -1,4 +1,7 @@
-"""The node filters, in Swarm's order (SwarmKit: scheduler/filter.go). Each returns a rejection reason or ""."""
+"""The scheduler's filters, which decide whether a node can run a task.
+
+They run in Swarm's order (SwarmKit: scheduler/filter.go). Each returns its reason for rejecting the node, or "".
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,8 @@ class Requirements:
     memory_bytes: int
     constraints: tuple[str, ...]
     preferences: tuple[str, ...]
-    #: As the user wrote them. An empty part stands for any.
+    #: The platforms in the service's placement, as the user wrote them. An empty OS, architecture or variant matches
+    #: any.
     platforms: Platforms
     ports: tuple[HostPort, ...]
     max_replicas_per_node: int
@@ -46,14 +50,14 @@ class Requirements:
     #: Kind, count and required names of each generic resource.
     generic: tuple[tuple[str, int, frozenset[str]], ...] = ()
     devices: tuple[DeviceRequest, ...] = field(default=(), hash=False)
-    #: The task is a container for one node that takes its devices later, when it is started.
+    #: Whether the task is a standalone container pinned to one node, which takes its devices only when it is started.
     defers_devices: bool = False
     privileges: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     volume_plugin: str = ""
-    #: The task is a container for one node, whose availability does not matter then.
+    #: Whether the task is a standalone container pinned to one node, in which case the node's availability is ignored.
     is_pinned: bool = False
-    #: One of the tasks, if their host name depends on the node.
+    #: An example task if the tasks' hostname template depends on the node, and otherwise None.
     named_by_node: Task | None = field(default=None, hash=False)
 
     @staticmethod
@@ -135,7 +139,10 @@ def _runs(own: Platform, wanted: ImagePlatform) -> bool:
 
 
 def _lacking(own: Platform, offered: Platforms) -> ImagePlatform:
-    """Returns a node's platform for a reason, with its variant only if that is what the image lacks."""
+    """Returns the node's platform as it is shown in the message "image is for X, not for Y".
+
+    The CPU variant is included only if the variant is why the image does not fit.
+    """
     if any(can_run(own.architecture, each.architecture) and each.variant for each in offered):
         return ImagePlatform.of(own.os, own.architecture, own.variant)
     return ImagePlatform.single(own.os, own.architecture)
@@ -199,7 +206,7 @@ _CHANGED_BY_PLACING: Final = tuple(each for each in FILTERS if each[0] in ("reso
 
 
 class Rejection(NamedTuple):
-    """Why a node cannot take a task. Both fields are empty if it can."""
+    """The name of the filter that rejects a node for a task, and its reason. Both are empty if the node is accepted."""
 
     filter: str
     reason: str
@@ -239,18 +246,28 @@ def meets_placement(requirements: Requirements, node: Node) -> bool:
 
 
 def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> Rejection:
-    """Works like `first_rejection` for a node that was suitable before it took another task of the group."""
+    """Returns why a node that has just taken a task cannot take another identical task, or `ACCEPTED`.
+
+    Only the filters that a placement can affect are run again: resources, host ports and replicas per node.
+    """
     return first_rejection(requirements, info, _CHANGED_BY_PLACING)
 
 
 def refusal(name: str, reason: str, node_ids: Sequence[str], volume: str = "") -> Refusal:
-    """Returns the record that a pending task keeps of one reason against some nodes."""
+    """Builds a `Refusal`, which records on a pending task that a filter rejected some nodes for one reason.
+
+    It stores the number of these nodes, but only the first few of their IDs.
+    """
     first = sorted(node_ids)[: defaults.REFUSAL_NODES]
     return Refusal(filter=name, reason=reason, node_ids=first, node_count=len(node_ids), volume=volume)
 
 
 def depends_only_on_nodes(refusals: Sequence[Refusal]) -> bool:
-    """Returns whether these are all the reasons against an unplaced task, and other tasks have no part in them."""
+    """Returns whether a task is unschedulable only because of the nodes themselves, not the tasks on them.
+
+    If so, the end of another task cannot help it. The result is False if `refusals` is empty or may have been
+    truncated.
+    """
     lasting = {name for name, _ in FILTERS} - {name for name, _ in _CHANGED_BY_PLACING}
     return 0 < len(refusals) < defaults.TASK_REFUSALS and all(each.filter in lasting for each in refusals)
 

@@ -28,11 +28,14 @@ from orch_proto.objects_pb2 import Cluster, Node, Service, Task, Volume, VolumeC
 
 
 def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
-    """Discards the measurements of a round."""
+    """The default `on_round` callback, which discards the metrics of a scheduling round."""
 
 
 def _likeness(placement: Placement) -> bytes:
-    """Returns a digest of what decides a task's node, and of why it has none."""
+    """Returns a hash of an unplaced task's revision and placement rules, and of the reasons why it has no node.
+
+    Tasks with the same hash would get the same result from the scheduler, so only one of them needs to be retried.
+    """
     task = placement.task
     facts = Task(service_id=task.service_id, spec_version=task.spec_version, node_id=task.node_id)
     facts.spec.placement.CopyFrom(task.spec.placement)
@@ -43,7 +46,10 @@ def _likeness(placement: Placement) -> bytes:
 
 
 def _is_about_to_need_devices(reader: StoreReader, task: Task) -> bool:
-    """Returns whether a container with devices was started. Its task is queued again when the orchestrator follows."""
+    """Returns whether a standalone container with devices was started, but its task has not been told yet.
+
+    The scheduler skips such a task. It is queued again when the orchestrator changes its desired state.
+    """
     return bool(task.spec.container.device_requests) and awaits_start(task) and has_claims(reader, task)
 
 
@@ -58,9 +64,9 @@ class Scheduler:
         self._on_round = on_round
         self._nodes = NodeSet()
         self._quotas = QuotaLedger()
-        #: The tasks to place, by ID. One that has found no node before may have its `_likeness`.
+        #: The tasks to place, by ID. The value is the task's `_likeness` from its last failed placement, or None.
         self._pending: dict[str, bytes | None] = {}
-        #: The same for the tasks that have found no node, and wait for a change.
+        #: The tasks that have found no node and wait for a change, by ID, with the same values as in `_pending`.
         self._unplaced: dict[str, bytes | None] = {}
         #: The unplaced tasks that may get a node when another task ends.
         self._crowded_out: dict[str, None] = {}
@@ -85,13 +91,13 @@ class Scheduler:
             self._retry()
         elif isinstance(old, Node):
             self._nodes.drop_node(object_id)
-            self._retry()  # tasks may have waited for its volumes
+            self._retry()  # Tasks may have been waiting for the volumes on the removed node.
         elif kind is Service:
             self._nodes.volumes.put_service(object_id, new if isinstance(new, Service) else None)
             if new is None:
                 self._nodes.forget_failures(object_id)
             if any(sidecar_target(item.spec.task) for item in (old, new) if isinstance(item, Service)):
-                self._retry()  # its pod may have waited for it
+                self._retry()  # The other tasks of the sidecar's pod may have been waiting for it.
         elif isinstance(new, VolumeCopy):
             self._nodes.volumes.put_copy(new)
             self._retry()
@@ -115,7 +121,8 @@ class Scheduler:
         self._crowded_out.pop(task_id, None)
         had_node = isinstance(old, Task) and old.node_id
         has_ended = task is None or task_states.is_terminal(task) or not task_states.should_run(task)
-        # A replacement that came before the old task was marked may now ask for the old task's room.
+        # A replacement may have been tried before its old task was marked as being replaced. It can now ask for the old
+        # task's resources.
         awaits_replacement = (
             task
             and isinstance(old, Task)
@@ -130,7 +137,11 @@ class Scheduler:
             self._crowded_out.pop(task_id, None)
 
     def _needs_and_has_one_node(self, task: Task) -> bool:
-        """Returns whether a task may create bind sources. Nodes that are down or drained count: they may have them."""
+        """Returns whether a task may create the missing source directories of its bind mounts.
+
+        That requires a mount with `create_on_only_node`, and that no other node meets the task's constraints. Nodes
+        that are down or drained count too, because they may have the directories.
+        """
         if not any(mount.bind.create_on_only_node for mount in task.spec.container.mounts):
             return False
         constraints = constraints_of(task.spec)
@@ -181,14 +192,17 @@ class Scheduler:
         return None
 
     def _skip_identical(self, outcome: PlacementResult, before: dict[str, bytes | None]) -> None:
-        """If a retry has changed nothing for a task, takes those that are like it out of the queue."""
-        # By likeness, whether the end of another task may help.
+        """Takes queued tasks out of the queue if an identical task has just been retried with the same result.
+
+        They would find no node either. `before` has the `_likeness` of each task from before this round.
+        """
+        # For each `_likeness` that has failed again, whether the end of another task may help.
         hopeless: dict[bytes | None, bool] = {}
         for placement in outcome.placements:
             task = placement.task
             if task.id not in self._unplaced:
                 continue
-            # Its volumes, or the task that it replaces, can set a task apart from the others of its service.
+            # A task's volumes, or the old task that it replaces, can set it apart from the other tasks of its service.
             if not task.spec.container.mounts and task.service_id not in outcome.being_replaced:
                 likeness = self._unplaced[task.id] = _likeness(placement)
                 if likeness == before[task.id]:

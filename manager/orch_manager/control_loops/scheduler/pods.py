@@ -23,7 +23,7 @@ from orch_proto.objects_pb2 import Service, Task
 
 
 def _vetoes(sidecar: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
-    """Yields each node that a sidecar cannot use, whatever room it has, with the reason."""
+    """Yields (node ID, reason) for each node that a sidecar cannot use, regardless of its free resources."""
     requirements = Requirements.from_task(sidecar)
     affinities = Affinities(sidecar, nodes)
     needs = affinities.for_task(sidecar).needs
@@ -37,7 +37,7 @@ def _vetoes(sidecar: Task, nodes: NodeSet) -> Iterator[tuple[str, str]]:
 
 
 def as_one_task(pod: Sequence[Task]) -> Task:
-    """Returns a copy of a pod's first task that reserves what all of them do."""
+    """Returns a copy of a pod's main task whose reservations and device requests are those of the whole pod."""
     whole = copy_of(pod[0])
     reserved = whole.spec.resources.reservations
     for sidecar in pod[1:]:
@@ -49,12 +49,16 @@ def as_one_task(pod: Sequence[Task]) -> Task:
 
 
 def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
-    """Returns a placement of a pod's first task on a node that is eligible for all its tasks. It reserves nothing."""
+    """Chooses a node that can run all tasks of a pod, without reserving anything on it.
+
+    The result is a placement of the pod's first (main) task, with an empty `node_id` if no node is suitable.
+    """
     for sidecar in pod[1:]:
         if Affinities(sidecar, nodes).for_task(sidecar).lost:
-            return _place_as(pod[0], sidecar, nodes, now_ms)  # which explains the wait
+            # The sidecar's volume is lost, and trying to place the sidecar produces the message that says so.
+            return _place_as(pod[0], sidecar, nodes, now_ms)
     whole = as_one_task(pod)
-    whole.id = f"+{whole.id[1:]}"  # as long as the real one, which a hostname template may use
+    whole.id = f"+{whole.id[1:]}"  # The temporary ID is as long as the real ID, which a hostname template may use.
     vetoes = dict(veto for sidecar in pod[1:] for veto in _vetoes(sidecar, nodes))
     for node_id, reason in vetoes.items():
         nodes.infos[node_id].veto = reason
@@ -79,7 +83,7 @@ def _place_on(task: Task, node_id: str, nodes: NodeSet, now_ms: int) -> Placemen
 
 
 def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
-    """Places all the tasks of a pod, or none. The main task comes first."""
+    """Places all the tasks of a pod on one node, or none of them. The main task comes first in `pod`."""
     chosen = choose_node(pod, nodes, now_ms)
     if chosen.node_id:
         return [_place_on(task, chosen.node_id, nodes, now_ms) for task in pod]
@@ -90,7 +94,10 @@ def place_pod(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placemen
 
 
 def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], list[Task]]:
-    """Splits pending tasks into those outside pods and those in pods. It adds the other pending tasks of each pod."""
+    """Splits pending tasks into (tasks outside pods, tasks in pods).
+
+    The second list also gets the other pending tasks of each of those pods, so that a pod is placed as a whole.
+    """
     services = filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks}))
     main_service_ids = {service.id for service in services if len(running_members(reader, service)) > 1}
     alone = []
@@ -106,7 +113,7 @@ def split_pods(reader: StoreReader, tasks: Sequence[Task]) -> tuple[list[Task], 
 
 
 def place_pods(reader: StoreReader, tasks: Sequence[Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
-    """Places pending tasks that belong to pods."""
+    """Chooses nodes for pending tasks that belong to pods, keeping the tasks of each pod on one node."""
     pods: dict[str, dict[str, Task]] = {}
     for task in tasks:
         pods.setdefault(main_task_of(reader, task).id, {})[task.id] = task
@@ -115,7 +122,11 @@ def place_pods(reader: StoreReader, tasks: Sequence[Task], nodes: NodeSet, now_m
 
 
 def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> tuple[list[Task], str]:
-    """Returns a task for each member of a pod, main task first, and the name of a member to wait for, if any."""
+    """Returns the tasks of the pod that the `pending` tasks belong to, and a member that the pod must wait for.
+
+    The main task comes first, and a sidecar that has no task yet is represented by a placeholder. The member's name is
+    "" if the pod need not wait.
+    """
     main, *others = pod_tasks(reader, next(iter(pending.values())))
     pod = [main]
     service = reader.get(Service, main.service_id)
@@ -141,7 +152,7 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
 
 
 def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: NodeSet, now_ms: int) -> list[Placement]:
-    """Places the pending tasks of one pod: beside the main task if that has a node, and otherwise all together."""
+    """Places the pending tasks of one pod: on the main task's node if it has one, and otherwise all together."""
     pod, missing = _assemble(reader, pending, now_ms)
     main = pod[0]
     if not missing and main.status.state >= task_states.ASSIGNED:
@@ -158,9 +169,10 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
 
 
 def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
-    """Returns the task that a sidecar will get in a pod, if any.
+    """Returns a placeholder for the task that a sidecar will get in a pod, or None if it will get none.
 
-    The node must be eligible for one that starts later too.
+    The scheduler includes the placeholder, because the pod's node must also be eligible for a sidecar that starts
+    later.
     """
     target = members.get(sidecar_target(sidecar.spec.task)) or members.get(sidecar_target(sidecar.previous.spec.task))
     if target is None or sidecar.pending_delete:
@@ -173,7 +185,11 @@ def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Tas
 
 
 def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
-    """Places a sidecar on the node that its pod has. If only another node would do, it asks for a new pod."""
+    """Places a sidecar's task on the node where its pod already runs.
+
+    If the pod with this sidecar fits only on another node, the result has `blocked_by_old_task` set, which makes the
+    orchestrator replace the pod.
+    """
     placement = _place_on(task, pod[0].node_id, nodes, now_ms)
     if placement.node_id or placement.awaits_stop or not task.slot:
         return placement
@@ -187,7 +203,7 @@ def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Place
 
 
 def _fits_without_old_pod(reader: StoreReader, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> bool:
-    """Returns whether a start-first replacement lacks only what the pod that it replaces holds."""
+    """Returns whether a pod's start-first replacement would find a node if the old pod were stopped."""
     in_slot = reader.find(Task, slot=(pod[0].service_id, slot_of(pod[0])))
     old = [mate for task in in_slot if task.graceful_replacement_since_unix_ms for mate in pod_tasks(reader, task)]
     for task in old:

@@ -1,7 +1,7 @@
-"""Blocks tasks that would exceed a quota.
+"""Enforces team quotas in the scheduler, by keeping tasks that would exceed a quota from getting a node.
 
-Checking requests is not enough: global services grow with the cluster, rollbacks happen automatically, and old tasks
-keep running while an update is paused or while they stop.
+Checking API requests is not enough: global services grow with the cluster, rollbacks happen automatically, and old
+tasks keep running while an update is paused or while they stop.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from orch_proto.specs_pb2 import Team
 
 
 class _Account:
-    """The tasks on nodes that count against one quota."""
+    """The quota usage of one team: its tasks that are assigned to nodes, and the memory that they are charged."""
 
     def __init__(self, team: Team) -> None:
         self.team = team
@@ -69,30 +69,36 @@ class _Account:
 
 
 def _slot_usage(memory_bytes: list[int]) -> Usage:
-    """Returns a slot's usage.
+    """Returns how much of a team's quota one slot uses, given the memory that each of its tasks is charged.
 
-    If it has several tasks, the smallest is not counted, so that updates can proceed when the quota is exhausted.
+    If the slot has several tasks, the smallest is not counted, so that updates can proceed when the quota is exhausted.
     """
     charged = sorted(memory_bytes)[1:] or memory_bytes
     return Usage(len(charged), sum(charged))
 
 
 class QuotaLedger:
-    """The usage of every quota. It is brought up to date with what has changed whenever tasks need a node."""
+    """Tracks how much of its quota each team uses, and decides which pending tasks may be scheduled.
+
+    The usage is updated lazily from the recorded changes, whenever tasks need a node.
+    """
 
     def __init__(self) -> None:
         self._accounts: dict[str, _Account] = {}
         self._changed: dict[Kind, set[str]] = {Task: set(), Node: set()}
 
     def observe(self, kind: Kind, object_id: str) -> None:
-        """Notes a change."""
+        """Records that a task or node has changed, so that the next `admit` updates the quota usage."""
         if self._accounts and kind in self._changed:
             self._changed[kind].add(object_id)
 
     def admit(
         self, reader: StoreReader, pending: Sequence[Task], volumes: VolumeIndex
     ) -> tuple[Sequence[Task], list[Placement]]:
-        """Returns the pending tasks that may be placed, and why each of the others must wait."""
+        """Checks pending tasks against the quotas of their teams.
+
+        Returns the tasks that may be placed, and for each other task a placement without a node that says why it waits.
+        """
         self._update(reader)
         if not self._accounts:
             return pending, []
@@ -105,7 +111,7 @@ class QuotaLedger:
                     refusals = [Refusal(filter="quota", reason=reason)]
                     waiting.append(Placement(task, "", reason, awaits_stop=bool(account.stopping), refusals=refusals))
                     return
-                self.observe(Task, task.id)  # it may not get a node
+                self.observe(Task, task.id)  # Check this charge again next time, because the task may not get a node.
                 account.add(task)
             admitted.append(task)
 

@@ -1,15 +1,15 @@
 """Volume affinity: restricts a task to the nodes that have its data, and explains why it waits for them.
 
-On another node, a task would silently get an empty volume of the same name. So it takes the first of these:
+On another node, a task would silently get an empty volume of the same name. So a task uses the first of these copies (a
+copy is one node's data for a volume):
 
 1. its own replica's copy;
 2. the copy of another service's replica with the same number, as after a rename;
 3. another copy that its service can share;
 4. a new copy.
 
-While the volume is lost, it takes only the first. A volume with a backup or a standby never gets a second copy.
-
-docs/reference/volumes.md has the rules.
+While the volume is lost, a task uses only its own replica's copy. A volume with a backup or a standby never gets a
+second copy. docs/reference/volumes.md has the rules.
 """
 
 from __future__ import annotations
@@ -55,31 +55,31 @@ _RULES: Final = tuple(
 
 
 def broken_rule(requirements: Requirements, info: NodeInfo) -> str:
-    """Returns why a service may not use a node, whatever the node's state and load, or an empty string."""
+    """Returns why a service's placement rules exclude a node, or "". The node's state and load are ignored."""
     return next(filter(None, (rule(requirements, info) for rule in _RULES)), "")
 
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """Where a task's volumes allow it to run."""
+    """The nodes to which a task is restricted because they have the data of its local volumes."""
 
-    #: For each volume whose data the task needs, the nodes that have it.
+    #: A pair of (volume name, IDs of the nodes with its data) for each volume whose existing data the task needs.
     needs: tuple[tuple[str, frozenset[str]], ...] = ()
-    #: Some of that data belongs to the task's own replica.
+    #: Whether any of that data belongs to the task's own replica.
     is_own: bool = False
-    #: If the first of these volumes was lost with its node, says so.
+    #: If the first volume in `needs` was lost with its node, the message that says so. Otherwise "".
     lost: str = ""
 
     @property
     def node_ids(self) -> list[str]:
-        """The nodes that have all the data."""
+        """The IDs of the nodes that have all the volumes in `needs`. Empty if it has none, or one is lost."""
         if self.lost or not self.needs:
             return []
         return sorted(frozenset.intersection(*(nodes for _, nodes in self.needs)))
 
 
 class _Choice:
-    """Chooses among the copies of one volume for the tasks of a service that have no copy of their own."""
+    """Chooses which node's copy of a volume a task should use, if its replica has no copy of its own yet."""
 
     def __init__(self, volume: str, example: Task, requirements: Requirements, nodes: NodeSet) -> None:
         self._requirements = requirements
@@ -87,12 +87,13 @@ class _Choice:
         self._name = example.service_name if is_replica(example) else ""
         self._sites = [site for site in nodes.volumes.sites(volume) if site.node_id in nodes.infos]
         self._is_single = nodes.volumes.is_protected(volume)
-        #: A service that has made a copy for itself gives each further replica a copy too.
+        #: Whether one of the service's replicas has created a copy that no other service uses. If so, each further
+        #: replica gets its own copy too.
         self._has_private_copy = any(map(self._is_private, self._sites))
-        #: The nodes where other services have a replica with each number.
+        #: The IDs of the nodes whose copy belongs to another service's replica, by that replica's slot number.
         self._by_slot: dict[int, set[str]] = {}
         if is_standalone(example):
-            return  # its slot is not the number of a replica
+            return  # A standalone container's slot is not the number of a replica.
         for site in self._sites:
             is_taken = self._has_private_copy and self._name in site.replicas
             if not is_taken and self._is_allowed(site):
@@ -100,24 +101,28 @@ class _Choice:
                     self._by_slot.setdefault(slot, set()).add(site.node_id)
 
     def nodes_for(self, slot: int) -> frozenset[str]:
-        """Returns the nodes with the data that a slot means. If there are none, it starts a new copy."""
+        """Returns the IDs of the nodes whose copy of the volume a slot should use. Empty means a new copy."""
         return frozenset(self._by_slot[slot]) if slot in self._by_slot else self.common
 
     @cached_property
     def common(self) -> frozenset[str]:
-        """The nodes for slots without a counterpart in another service."""
+        """The IDs of the nodes whose copy of the volume a slot should use by default. Empty means a new copy.
+
+        This applies unless another service has a copy for the same slot number.
+        """
         if self._is_single:
             return frozenset(site.node_id for site in self._sites)
         if self._has_private_copy or not self._sites:
             return frozenset()
-        # The copy of a replica outranks that of a global task, and both outrank one that belongs to no service.
+        # The copy of a replica outranks the copy of a global task, and both outrank a copy that belongs to no service.
         ranks = [max((2 if slot else 1 for slot in self._other_slots(site)), default=0) for site in self._sites]
         top = max(ranks)
         best = [site for site, rank in zip(self._sites, ranks, strict=True) if rank == top]
         spare = [site for site, rank in zip(self._sites, ranks, strict=True) if not rank]
         allowed = [*filter(self._is_allowed, best)] or [*filter(self._is_allowed, spare)]
         if not allowed and any(map(self._is_full, best)):
-            return frozenset()  # only one replica fits beside that copy, so the further ones get their own
+            # Only one replica fits on the node with that copy, so further replicas get their own copies.
+            return frozenset()
         return frozenset(site.node_id for site in allowed or best)
 
     def _other_slots(self, site: Site) -> set[int]:
@@ -127,7 +132,7 @@ class _Choice:
         return not site.is_shared and site.replicas.keys() == {self._name}
 
     def _is_full(self, site: Site) -> bool:
-        """Returns whether the service's own replicas leave no room for another on a node."""
+        """Returns whether the service's replicas on a node leave no room for another (host port or per-node limit)."""
         info = self._infos[site.node_id]
         has_replica = bool(self._name) and self._requirements.service_id in info.by_service
         return has_replica and any(check(self._requirements, info) for check in _ONE_PER_NODE)
@@ -138,7 +143,10 @@ class _Choice:
 
 
 class Affinities:
-    """Finds the affinities of tasks that have the same service revision and the same volumes."""
+    """Works out which nodes a task's volumes restrict it to, and explains why it waits for those nodes.
+
+    One instance serves all tasks that have the same service revision and the same volumes as `example`.
+    """
 
     def __init__(self, example: Task, nodes: NodeSet) -> None:
         self._example = example
@@ -150,7 +158,11 @@ class Affinities:
         self._choices: dict[str, _Choice] = {}
 
     def for_task(self, task: Task) -> Affinity:
-        """Returns the nodes with the data that a task means: its replica's own copy, or else that of other tasks."""
+        """Returns the `Affinity` of a task: the nodes that have the data of each of its volumes.
+
+        The task uses its replica's own copy of a volume if there is one, and otherwise a copy that it can share with
+        other tasks.
+        """
         needs = []
         is_own = False
         lost = ""
@@ -169,19 +181,25 @@ class Affinities:
 
     @cached_property
     def _lost(self) -> dict[str, VolumeCopy]:
-        """The lost copies, by volume. The record of a removed node's copy stays current for a moment."""
+        """The copies of the task's volumes that were lost when their node was removed, by volume name.
+
+        This includes copies still recorded as current, because the record is updated only shortly after the removal.
+        """
         copies = (copy for volume in self._volumes for copy in self._nodes.volumes.copies(volume).values())
         gone = (copy for copy in copies if copy.node_id not in self._nodes.infos)
         return {copy.volume: copy for copy in gone if copy.state in (CURRENT, LOST)}
 
     @cached_property
     def _copies(self) -> list[VolumeCopy]:
-        """The copies that are locked or not current. A global service can have a current one on every node."""
+        """The copies of the task's volumes that are locked or not current.
+
+        Ordinary current copies are left out, because a global service can have one on every node.
+        """
         return [copy for volume in self._volumes for copy in self._nodes.volumes.unusual.get(volume, {}).values()]
 
     @cached_property
     def locked(self) -> dict[str, str]:
-        """What a move or an import is doing, for each node that it involves."""
+        """The nodes on which one of the volumes is being moved, converted or restored, as {node ID: message}."""
         found = {}
         for copy in self._copies:
             if target := copy.lock.target_node_id:
@@ -194,7 +212,10 @@ class Affinities:
 
     @cached_property
     def blocked(self) -> dict[str, str]:
-        """Why a task must not mount what a node has, by node ID."""
+        """The nodes whose copy of one of the volumes must not be mounted, as {node ID: reason}.
+
+        Such a copy is stale, diverged, orphaned, or locked by a transfer.
+        """
         found = {}
         for copy in self._copies:
             node = self._name(copy.node_id)
@@ -211,7 +232,10 @@ class Affinities:
 
     @cached_property
     def unfit(self) -> dict[str, str]:
-        """Works like `blocked` for a task that no data ties to a node. A new btrfs volume needs a node with a pool."""
+        """The nodes that cannot take a task whose volumes do not tie it to a node, as {node ID: reason}.
+
+        These are the `blocked` nodes, and the nodes without a btrfs pool if a new btrfs volume would be created there.
+        """
         found = {}
         index = self._nodes.volumes
         for volume in self._volumes:
@@ -224,10 +248,10 @@ class Affinities:
         return found | self.blocked
 
     def preferred(self) -> list[str]:
-        """Returns the best nodes for a task that may run anywhere, or none if all are equal.
+        """Returns the IDs of the best nodes on which to create a task's new volumes, or none if all are equal.
 
-        A new volume goes where the other services that mount it can follow, even if their tasks start later. Among
-        those nodes, it goes where a user has created it.
+        A new volume goes to a node that the other services which mount it can use too, even if their tasks start later.
+        Among those nodes, it goes to a node on which a user has already created it.
         """
         if not self._follows_data:
             return []
@@ -248,18 +272,19 @@ class Affinities:
         ]
         wishes.append({key for key in created if service_id not in infos[key].by_service})
         if any(map(index.is_protected, self._volumes)):
-            wishes.insert(0, infos.keys() - self.unfit.keys())  # one task goes ahead, and the others join it
+            # A protected volume has a single copy, so one task is placed first and the other tasks join it.
+            wishes.insert(0, infos.keys() - self.unfit.keys())
         if not any(wishes):
             return []
         best = {key for key, info in infos.items() if not first_rejection(self._requirements, info).reason}
         best -= self.unfit.keys() - self.blocked.keys()
         for wish in wishes:
-            if best & wish:  # a wish that would leave no node is ignored
+            if best & wish:  # A preference that would leave no node is ignored.
                 best &= wish
         return sorted(best)
 
     def waiting_reason(self, task: Task, affinity: Affinity) -> str:
-        """Returns why none of the affinity's nodes can take the task now, or an empty string."""
+        """Returns why a task must wait for its volumes, as a status message, or "" if it can be placed now."""
         if not affinity.needs:
             if self._awaits_predecessor(task):
                 node = self._name(task.node_id)
@@ -278,7 +303,7 @@ class Affinities:
         return reasons[0] if all(reasons) else ""
 
     def refusals(self, affinity: Affinity) -> list[Refusal]:
-        """Returns what the filters have against the nodes with a waiting task's data."""
+        """Returns the reasons why the scheduler's filters reject the nodes that have a waiting task's volumes."""
         if affinity.lost:
             volume, data_nodes = affinity.needs[0]
             return [refusal("lost", "lost with its node", sorted(data_nodes), volume)]
@@ -287,7 +312,10 @@ class Affinities:
         return [refusal(*each, [key], affinity.needs[0][0]) for key, each in rejections.items() if each.reason]
 
     def is_temporary(self, task: Task, affinity: Affinity) -> bool:
-        """Returns whether the wait may end on its own, because a move, an import or a stopping task finishes."""
+        """Returns whether a task's wait for its volumes may end without anyone's intervention.
+
+        That is the case if it waits for a volume move, an import or a stopping task.
+        """
         if self.locked or self._awaits_predecessor(task):
             return True
         leaving = self._nodes.volumes.leaving
@@ -307,7 +335,11 @@ class Affinities:
         return self._choices[volume]
 
     def _follows_transfer(self, task: Task, volume: str, node_id: str) -> bool:
-        """Returns whether a task that may run anywhere waits for a move or an import, or was restarted by one."""
+        """Returns whether a volume move or import ties a task to a node, although it normally ignores its volumes.
+
+        That is the case while the transfer has locked the node's copy, and if the transfer restarted the task and the
+        node can run it.
+        """
         copy = self._nodes.volumes.copies(volume).get(node_id)
         info = self._nodes.infos[node_id]
         if copy is not None and copy.HasField("lock"):
@@ -315,7 +347,7 @@ class Affinities:
         return volume in task.expected_volumes and not first_rejection(self._requirements, info).reason
 
     def _name(self, node_id: str) -> str:
-        """Returns a node's name for a command. If two nodes have one name, only the ID works."""
+        """Returns the name by which a suggested command can refer to a node: its hostname if unique, or its ID."""
         infos = self._nodes.infos
         name = infos[node_id].node.description.hostname if node_id in infos else ""
         return name if name and self._nodes.hostnames[name] == 1 else node_id
@@ -324,7 +356,7 @@ class Affinities:
         return bool(copy.standby.snapshot_id) and copy.standby.node_id in self._nodes.infos
 
     def _way_on(self, volume: str, info: NodeInfo) -> str:
-        """Returns how the tasks that mount a protected volume can continue without its node."""
+        """Returns advice on how to recover a volume with a backup or standby when its node is unavailable."""
         index = self._nodes.volumes
         copy = index.copies(volume).get(info.node.id) or VolumeCopy()
         if self._has_standby(copy) and copy.is_leased:
@@ -349,12 +381,12 @@ class Affinities:
     def _obstacle(self, task: Task, info: NodeInfo, affinity: Affinity) -> str:
         volumes = [volume for volume, _ in affinity.needs]
         name, reason = first_rejection(self._requirements, info)
-        # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
+        # A node that returns may still run the task that this task replaces. A READY task does not start yet anyway.
         is_blocked = (
             may_fit_after_stops(self._requirements, info) if reason else task.desired_state != task_states.READY
         )
         is_stopping = is_blocked and affinity.is_own and info.is_stopping_slot_of(task)
-        # A renamed service must not open the data while the old one still writes it.
+        # A renamed service must not open the data while the old service still writes to it.
         is_stopping = is_stopping or (not reason and info.has_predecessor_of(task, self._nodes.volumes.leaving))
         if info.node.id in self.blocked:
             return f"waiting: {self.blocked[info.node.id]}"

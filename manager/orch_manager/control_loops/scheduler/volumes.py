@@ -30,7 +30,8 @@ class Site:
     """A node that has a volume's data, or will once the tasks that are assigned to it have started."""
 
     node_id: str
-    #: See `VolumeCopy.is_shared`.
+    #: Whether the data came from a container, a job or an import, so that new replicas share it
+    #: (`VolumeCopy.is_shared`).
     is_shared: bool
     #: The slots that the data belongs to, by service name.
     replicas: dict[str, set[int]] = field(default_factory=dict)
@@ -38,7 +39,7 @@ class Site:
 
 @dataclass(frozen=True, slots=True)
 class _Arrival:
-    """A task that is assigned and has not started, so that its copies may not be on record yet."""
+    """A task that is assigned to a node but has not started, so its volume copies may not be recorded yet."""
 
     node_id: str
     volumes: list[str]
@@ -49,43 +50,50 @@ class _Arrival:
 
 @dataclass(frozen=True, slots=True)
 class MountingService:
-    """What a service that stays with its volumes needs from their node."""
+    """The volumes and placement constraints of a service whose tasks are tied to the nodes with their volumes."""
 
     volumes: frozenset[str]
     constraints: tuple[str, ...]
 
 
 class VolumeIndex:
-    """The recorded copies of each volume, and the copies that assigned tasks are about to create."""
+    """The scheduler's index of which nodes have each volume's data.
+
+    It covers the recorded copies of each volume, and the copies that assigned tasks are about to create.
+    """
 
     def __init__(self) -> None:
         self._copies: dict[str, dict[str, VolumeCopy]] = {}
-        #: Those that are locked or not current, by volume and node ID.
+        #: The copies that are locked or not current, by volume name and node ID.
         self.unusual: dict[str, dict[str, VolumeCopy]] = {}
-        #: By volume, service name and slot: the node of the current copy, and of each arrival, by copy or task ID.
+        #: The node with each replica's data, as {(volume, service name, slot): {ID: node ID}}. The ID is that of the
+        #: current copy, or of an assigned task that has not started yet.
         self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
         self._arrivals: dict[str, dict[str, _Arrival]] = {}
         self._by_task: dict[str, _Arrival] = {}
         self._services: dict[str, dict[str, MountingService]] = {}
         self._by_service: dict[str, MountingService] = {}
-        #: The IDs of the services with volumes that are being removed.
+        #: The IDs of the services that mount volumes and are being removed.
         self.leaving: set[str] = set()
         self._policies: StoreReader | None = None
 
     def read_policies_from(self, reader: StoreReader) -> None:
-        """Sets the state that `policies` consults."""
+        """Sets the cluster state from which `policies` reads the settings of volumes."""
         self._policies = reader
 
     def policies(self, volume: str) -> VolumeSpec:
-        """Returns the spec with a volume's policies."""
+        """Returns the spec with a volume's backup, standby and other policies. It is empty if there are none."""
         return VolumeSpec() if self._policies is None else policies_of(self._policies, volume)
 
     def is_protected(self, volume: str) -> bool:
-        """Returns whether a volume has a backup or a standby. It then has one copy, which all its tasks share."""
+        """Returns whether a volume has a backup or a standby. Such a volume has one copy, which all tasks share."""
         return is_protected(self.policies(volume))
 
     def put_service(self, service_id: str, service: Service | None) -> None:
-        """Indexes the volumes that a service mounts, whether or not it has tasks yet. None removes it."""
+        """Indexes the volumes that a service mounts, whether or not it has tasks yet.
+
+        Passing None removes the service from the index.
+        """
         if known := self._by_service.pop(service_id, None):
             for volume in known.volumes:
                 _discard(self._services, volume, service_id)
@@ -104,11 +112,11 @@ class VolumeIndex:
             self._services.setdefault(volume, {})[service_id] = mounting
 
     def other_services(self, volume: str, service_id: str) -> list[MountingService]:
-        """Returns the services that mount a volume, except one."""
+        """Returns the services other than `service_id` that mount a volume and are tied to its node."""
         return [mounting for other_id, mounting in self._services.get(volume, {}).items() if other_id != service_id]
 
     def put_copy(self, copy: VolumeCopy) -> None:
-        """Adds or updates the record of a copy."""
+        """Adds a volume copy (one node's data for a volume) to the index, or updates it."""
         self.drop_copy(copy)
         self._copies.setdefault(copy.volume, {})[copy.node_id] = copy
         if copy.state != CURRENT or copy.HasField("lock"):
@@ -117,7 +125,7 @@ class VolumeIndex:
             self._owned.setdefault(key, {})[copy.id] = copy.node_id
 
     def drop_copy(self, copy: VolumeCopy) -> None:
-        """Forgets the record of a copy."""
+        """Removes a volume copy from the index."""
         if (known := self.copies(copy.volume).get(copy.node_id)) is not None:
             _discard(self._copies, copy.volume, copy.node_id)
             if copy.node_id in self.unusual.get(copy.volume, ()):
@@ -126,7 +134,7 @@ class VolumeIndex:
                 _discard(self._owned, key, known.id)
 
     def put_task(self, task: Task) -> None:
-        """Indexes the volumes of a task from its assignment until it starts."""
+        """Records that an assigned task is about to use its volumes on its node, until the task has started."""
         self.drop_task(task.id)
         is_arriving = task_states.should_run(task) and is_on_node(task)
         if is_arriving and task.spec.container.mounts and not has_started(task):
@@ -137,7 +145,7 @@ class VolumeIndex:
                 self._owned.setdefault((volume, name, task.slot), {})[task.id] = task.node_id
 
     def drop_task(self, task_id: str) -> None:
-        """Forgets a task."""
+        """Removes a task from the index of assigned tasks that are about to use volumes."""
         if arrival := self._by_task.pop(task_id, None):
             for volume in arrival.volumes:
                 _discard(self._arrivals, volume, task_id)
@@ -148,12 +156,12 @@ class VolumeIndex:
         return self._copies.get(volume, {})
 
     def own_node(self, volume: str, task: Task) -> str:
-        """Returns the node of the copy that belongs to a task's replica, or an empty string."""
+        """Returns the ID of the node with the copy of a volume that belongs to a task's replica, or ""."""
         nodes = self._owned.get((volume, task.service_name, task.slot), {}) if is_replica(task) else {}
         return next(iter(nodes.values()), "")
 
     def sites(self, volume: str) -> list[Site]:
-        """Returns the nodes that have a volume's data."""
+        """Returns the nodes that have a current copy of a volume, or an assigned task that is about to create one."""
         found = {
             node_id: Site(node_id, copy.is_shared, {entry.service_name: set(entry.slots) for entry in copy.replicas})
             for node_id, copy in self.copies(volume).items()
