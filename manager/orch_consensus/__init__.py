@@ -1,5 +1,7 @@
-"""What the manager needs from a datastore, and what all datastores share.
+"""The interface between the manager and its datastore, and the code that all datastores share.
 
-`datastore` is the interface and `errors` its errors. The other modules are parts that every datastore needs: the rules
-of membership, the queue of proposals, and the key file in the state directory.
+A datastore elects the leader and keeps the replicated log of changes. There are two: the embedded Raft (`orch_raft`)
+and etcd (`orch_etcd`). The module `datastore` defines the interface, and `errors` defines its errors. The other modules
+are parts that both datastores need, such as the membership rules, the queue of proposals and the key file in the state
+directory.
 """

@@ -15,11 +15,12 @@ _APPLY_SLICE_S = 0.01
 
 
 class Applier:
-    """Applies committed entries in order and resolves their proposals.
+    """Applies committed log entries to the state machine in order, and resolves their proposals.
 
     Args:
-        proposals: The pending proposals.
-        index: Index of the last entry already in the state machine.
+        state_machine: Receives the data of each command entry.
+        proposals: This member's pending proposals, whose callers wait for their entries to be applied.
+        index: Index of the last entry that the state machine already contains.
         term: Term of that entry.
     """
 
@@ -38,7 +39,7 @@ class Applier:
         return bool(self._waiting)
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Queues committed entries."""
+        """Queues committed entries for `apply_some` to apply."""
         self._waiting.extend(entries)
 
     def drop_waiting(self) -> None:
@@ -51,7 +52,9 @@ class Applier:
         self.bytes_since_snapshot = 0
 
     def apply_some(self) -> bool:
-        """Applies entries for one time slice and returns whether there were any.
+        """Applies queued entries for one short time slice, and returns whether any were applied.
+
+        The time limit keeps a large backlog from blocking the event loop.
 
         Raises:
             ApplyFailed, StateUnsupported: The state machine raised an exception.

@@ -20,15 +20,16 @@ from orch_consensus.quorum import Quorum, majority
 SnapshotWriter = Callable[[BinaryIO], None]
 #: Replaces the live state with the state read from a snapshot. Called once, on the event loop.
 SnapshotInstaller = Callable[[], None]
-#: More terms than elections ever use up.
+#: How far the term jumps ahead after a restore. This is far more than elections could ever add.
 TERMS_AHEAD = 1 << 20
 
 
 def term_after_restore(term: int, now_unix_s: float) -> int:
-    """Returns the term in which a cluster continues from an older state, whose last term is given.
+    """Returns the Raft term with which a cluster resumes after a restore from an older state.
 
-    Agents reject a leader with an older term than they have seen, and the state knows nothing of later elections or
-    restores. The clock puts the term ahead of those too.
+    `term` is the last term in the restored state. Agents reject a leader whose term is lower than one that they have
+    already seen, and the restored state has no record of later elections or restores. The result is therefore far above
+    `term`, and also grows with the clock, so that it exceeds the terms chosen by earlier restores.
     """
     return max(term + TERMS_AHEAD, int(now_unix_s) * TERMS_AHEAD)
 
@@ -53,15 +54,15 @@ class Suffrage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member of the cluster."""
+    """A manager that takes part in the datastore, either as a voter or as a learner."""
 
-    #: A random 63-bit number that is never reused.
+    #: The member's ID in the datastore: a random 63-bit number that is never reused.
     raft_id: int
     #: ID of the node in the store and in its certificate.
     node_id: str
-    #: The `host:port` at which other members reach it. May be empty in a single-member cluster.
+    #: The `host:port` at which the other members reach this member. May be empty in a single-member cluster.
     address: str = ""
-    #: Whether it is a voter or a learner.
+    #: Whether the member is a voter, or a learner that only receives the log.
     suffrage: Suffrage = Suffrage.VOTER
 
 
@@ -77,7 +78,7 @@ class MembershipAction(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """A change to a single member."""
+    """A request to add, promote, demote or remove one member, or to change its address."""
 
     action: MembershipAction
     member: Member
@@ -85,11 +86,11 @@ class MembershipChange:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """The result of a successful proposal."""
+    """The result of a proposal whose log entry has been committed and applied."""
 
     #: Log index of the entry.
     index: int
-    #: Term of the leader that wrote it.
+    #: Term of the leader that wrote the entry.
     term: int
     #: The return value of `StateMachine.apply`.
     result: object
@@ -97,7 +98,7 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class LeadershipChange:
-    """The current leadership, as seen by this member."""
+    """A notification of who leads the cluster in which term, as seen by this member."""
 
     term: int
     #: Whether this member is the leader and has applied all entries from earlier terms.
@@ -108,7 +109,7 @@ class LeadershipChange:
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """The leader's view of another member."""
+    """The replication progress and the reachability of another member, as the leader sees them."""
 
     raft_id: int
     #: Highest index known to be persisted on the member.
@@ -121,47 +122,52 @@ class PeerProgress:
 
 @dataclass(frozen=True, slots=True)
 class EndpointStatus:
-    """What one endpoint of an external datastore last reported."""
+    """The result of the latest health check of one endpoint (client URL) of an external datastore."""
 
     url: str
-    #: Why the endpoint cannot be used. Empty if it is healthy. The other fields are only set if it answered.
+    #: Why the endpoint cannot be used, or "" if it is healthy. The measurements below are only set if it answered.
     problem: str = ""
     #: ID of the datastore's member behind the endpoint.
     member_id: int = 0
-    #: Whether that member leads the datastore.
+    #: Whether that member is the leader of the external datastore (not of the managers).
     is_leader: bool = False
     version: str = ""
     #: Duration of a linearizable read through this endpoint.
     latency_s: float = 0.0
     #: Size of the database file, which counts against the quota.
     size_bytes: int = 0
-    #: The part of it that defragmentation cannot free.
+    #: The part of `size_bytes` that is in use, and that defragmentation therefore cannot free.
     in_use_bytes: int = 0
-    #: The size at which the datastore refuses writes, or 0 if it does not tell.
+    #: The size at which the datastore refuses writes, or 0 if the datastore does not report it.
     quota_bytes: int = 0
-    #: What to do about the problem.
+    #: What an operator can do about `problem`.
     advice: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class ExternalDatastoreStatus:
-    """The health of an external datastore, as seen by this member a few seconds ago at most."""
+    """The health of an external datastore (etcd), as this manager measured it in the last few seconds."""
 
-    #: What all of this cluster's keys start with.
+    #: The prefix of all this cluster's keys in the datastore.
     prefix: str
     endpoints: tuple[EndpointStatus, ...]
-    #: The datastore's voting members, including those that no endpoint leads to. 0 until it has answered.
+    #: The number of the datastore's voting members, including members without a configured endpoint. It is 0 until the
+    #: datastore has answered.
     voters: int = 0
-    #: Whether it refuses writes for lack of space.
+    #: Whether the datastore refuses writes because it is out of space.
     is_full: bool = False
     #: When the client certificate expires, or 0 if there is none.
     certificate_expiry_unix_ms: int = 0
-    #: Why the settings or certificates on disk cannot be used. The member works with those that it read earlier.
+    #: Why the settings or certificates on disk cannot be used, or None if they can. Meanwhile the manager keeps using
+    #: the last ones that it read successfully.
     file_problem: ExternalDatastoreError | None = None
 
     @property
     def failure_tolerance(self) -> int:
-        """How many more of its members can fail, leaving it a quorum. Only members that have answered count."""
+        """How many more members of the external datastore can fail before it loses its quorum.
+
+        Only members with a healthy endpoint count as alive.
+        """
         # Several URLs may lead to the same member.
         healthy = {endpoint.member_id or endpoint.url for endpoint in self.endpoints if not endpoint.problem}
         return max(0, min(len(healthy), self.voters) - majority(self.voters))
@@ -185,16 +191,16 @@ class DatastoreStatus:
     peers: tuple[PeerProgress, ...] = ()
     #: Raft IDs of former members.
     removed_ids: frozenset[int] = frozenset()
-    #: Why the datastore stopped itself, for example because this member was removed. Empty otherwise.
+    #: Why the datastore stopped itself, for example because this member was removed, or "" if it has not failed.
     failure: str = ""
-    #: Why the external datastore cannot be used right now. This member keeps trying.
+    #: Why the external datastore cannot be used right now, or None if it can. This member keeps retrying.
     problem: ExternalDatastoreError | None = None
-    #: The external datastore, or None if the managers store the log themselves.
+    #: The health of the external datastore, or None if the managers store the log themselves.
     external: ExternalDatastoreStatus | None = None
 
     @classmethod
     def before_start(cls, member_id: int = 0, role: Role = Role.STOPPED) -> "DatastoreStatus":
-        """Returns the status of a datastore that has not read its state."""
+        """Returns a placeholder status, with no members or log, for a datastore that has not read its state."""
         return cls(
             member_id=member_id,
             role=role,
@@ -210,44 +216,49 @@ class DatastoreStatus:
 
 
 class StateMachine(Protocol):
-    """The replicated state machine. Every method must be deterministic."""
+    """The state machine to which a datastore applies its log, which in a manager is the store.
+
+    Every method must be deterministic, so that all members reach the same state.
+    """
 
     def apply(self, index: int, term: int, data: bytes) -> object:
-        """Applies a committed entry. Called on the event loop, in log order.
+        """Applies a committed entry and returns the result for its proposer.
 
-        Exceptions are fatal (`ApplyFailed`). To reject an entry, return a result that says so.
+        The datastore calls this on the event loop, in log order. Any exception is fatal (`ApplyFailed`), so to reject
+        an entry, return a result that says so.
         """
         ...
 
     def snapshot(self) -> SnapshotWriter:
-        """Captures a consistent view and returns a function that writes it.
+        """Captures a consistent view of the state, and returns a function that writes the view to a stream.
 
-        Runs on the event loop, so must be cheap.
+        This method runs on the event loop, so it must be cheap. The returned function runs in a worker thread.
         """
         ...
 
     def restore(self, stream: BinaryIO) -> SnapshotInstaller:
-        """Reads a snapshot in a worker thread and returns a function that installs it.
+        """Reads a snapshot from a stream, and returns a function that installs it as the live state.
 
-        It must not touch the live state.
+        This method runs in a worker thread, so it must not touch the live state itself.
         """
         ...
 
 
 class Observer:
-    """Hooks for metrics, which do nothing by default. Overrides must be fast and must not raise.
+    """Hooks through which a datastore reports metrics. They do nothing unless a subclass overrides them.
 
-    `synced`, `log_rolled` and `snapshot_written` may be called from worker threads, the others on the event loop.
+    Overrides must be fast and must not raise. `synced`, `log_rolled` and `snapshot_written` may be called from worker
+    threads. The other hooks are called on the event loop.
     """
 
     def committed(self, duration_s: float) -> None:
         """Records the time from submitting a proposal until it was applied."""
 
     def synced(self, duration_s: float, entries: int, size_bytes: int) -> None:
-        """Records that a batch was written and synced."""
+        """Records that a batch of entries was written durably to the log."""
 
     def log_rolled(self, segments: int) -> None:
-        """Records the number of segments after a new one was started."""
+        """Records the number of log segment files, after a new segment was started."""
 
     def snapshot_written(self, duration_s: float, size_bytes: int) -> None:
         """Records that a snapshot was saved."""
@@ -256,10 +267,10 @@ class Observer:
         """Records that a snapshot could not be written."""
 
     def proposal_failed(self, error_name: str) -> None:
-        """Records the class name of the error that a proposal raised."""
+        """Records that a proposal failed, with the class name of the error that it raised."""
 
     def election_started(self) -> None:
-        """Records that this member started a campaign."""
+        """Records that this member started an election."""
 
     def loop_stalled(self, duration_s: float) -> None:
         """Records how long the event loop was blocked."""
@@ -272,17 +283,20 @@ class Observer:
 
 
 class Datastore(Protocol):
-    """A replicated log with one writer at a time."""
+    """The interface of a datastore: a replicated log to which only the elected leader may write.
+
+    The embedded Raft and etcd both implement it. The module's docstring lists the guarantees.
+    """
 
     @property
     def quorum(self) -> Quorum:
-        """The rules about the number of managers."""
+        """This datastore's rules for how many managers must be alive, and when a manager may be removed."""
         ...
 
     async def start(self) -> None:
-        """Recovers the state and starts participating in the cluster.
+        """Recovers the stored state and starts participating in the cluster.
 
-        A member that has not joined yet, or cannot use its external datastore, starts without the state and gets it
+        A member that has not joined yet, or cannot use its external datastore, starts without the state and receives it
         later.
 
         Raises:
@@ -292,7 +306,11 @@ class Datastore(Protocol):
         ...
 
     async def stop(self) -> None:
-        """Finishes the current write, fails the remaining proposals and releases the directory. Idempotent."""
+        """Stops the datastore. Calling this again has no effect.
+
+        The write in progress is finished, the remaining proposals fail, and the lock on the state directory is
+        released.
+        """
         ...
 
     async def wait_stopped(self) -> None:
@@ -314,7 +332,9 @@ class Datastore(Protocol):
         ...
 
     async def read_barrier(self) -> int:
-        """Waits until a local read is linearizable, and returns the applied index.
+        """Waits until a local read is linearizable, and returns the index of the last applied entry.
+
+        When this returns, the local state machine contains every write that was acknowledged before the call.
 
         Raises:
             NotLeader, ReadUnconfirmed, DatastoreStopped, ExternalDatastoreError: The local state may be stale.
@@ -323,22 +343,22 @@ class Datastore(Protocol):
 
     @property
     def term(self) -> int:
-        """The current term, as in `status`, which costs much more."""
+        """The current term. This is the same value as in `status`, but much cheaper to get."""
         ...
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The current members, as in `status`."""
+        """The current voters and learners, which `status` also reports."""
         ...
 
     def status(self) -> DatastoreStatus:
-        """Returns the current status."""
+        """Returns this member's role, term, log positions and view of the other members."""
         ...
 
     def leadership(self) -> AsyncIterator[LeadershipChange]:
         """Yields the current leadership, then every change until the datastore stops.
 
-        Slow readers skip to the latest.
+        A slow reader misses intermediate changes and gets only the latest.
         """
         ...
 
@@ -347,7 +367,7 @@ class Datastore(Protocol):
 
         Raises:
             MembershipError: The change was refused.
-            ProposalError: As for `propose`.
+            ProposalError: The write failed, with any of the errors that `propose` raises.
         """
         ...
 

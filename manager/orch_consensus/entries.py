@@ -1,11 +1,11 @@
-"""The entries of the log."""
+"""The type of an entry in the replicated log, which both datastores use."""
 
 from dataclasses import dataclass
 from enum import IntEnum
 
 
 class EntryKind(IntEnum):
-    """The entry types. The values are stored in the log."""
+    """The types of log entry. The numeric values are stored in the log, so they must not change."""
 
     COMMAND = 1
     MEMBERSHIP = 2
@@ -15,7 +15,7 @@ class EntryKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One entry of the log."""
+    """One entry of the replicated log: a command for the state machine, a membership change or a no-op."""
 
     index: int
     term: int

@@ -18,9 +18,9 @@ class ConsensusError(Exception):
 
     def __init__(self, reason: str, advice: str = "") -> None:
         super().__init__(f"{reason}; {advice}" if advice else reason)
-        #: The cause.
+        #: What went wrong, without the advice.
         self.reason = reason
-        #: What an operator can do about it.
+        #: What an operator can do about the error, or "" if there is no advice.
         self.advice = advice
 
 
@@ -54,7 +54,7 @@ class ProposalTooLarge(ProposalError):
 
 
 class ProposalQueueFull(ProposalError):
-    """Too many proposals are pending."""
+    """A proposal was refused because too many others are already waiting to be written."""
 
     def __init__(self, waiting: int) -> None:
         super().__init__(
@@ -64,7 +64,7 @@ class ProposalQueueFull(ProposalError):
 
 
 class ProposalOutcomeUnknown(ProposalError):
-    """A proposal may or may not have been committed."""
+    """A proposal was not confirmed, so it may or may not have been committed and may still take effect."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the outcome of the write is unknown: {reason}", "it may still take effect")
@@ -78,7 +78,7 @@ class DatastoreStopped(ProposalError):
 
 
 class ReadUnconfirmed(ProposalError):
-    """No leader confirmed in time that the local state is up to date."""
+    """A read barrier failed because no leader confirmed in time that the local state is up to date."""
 
     def __init__(self, leader_id: int | None) -> None:
         self.leader_id = leader_id
@@ -89,14 +89,17 @@ class ReadUnconfirmed(ProposalError):
 
 
 class ExternalDatastoreError(ProposalError):
-    """An external datastore cannot be used until its cause is gone. It is never a reason to stop the manager."""
+    """The external datastore (etcd) cannot be used at the moment, for example because it is unreachable.
+
+    This error never stops the manager, which keeps retrying until the cause is fixed.
+    """
 
 
 class DatastoreFull(ExternalDatastoreError):
-    """The datastore has reached its quota."""
+    """The external datastore has reached its storage quota and refuses writes."""
 
 
-#: The errors after which a leader is still the leader, and tries its write again later.
+#: The errors that do not by themselves mean that the leadership is lost, so the leader retries its write later.
 TRANSIENT_ERRORS = (ProposalOutcomeUnknown, ProposalQueueFull, ExternalDatastoreError)
 
 
@@ -105,7 +108,7 @@ class MembershipError(ConsensusError):
 
     def __init__(self, message: str, *, is_transient: bool = False) -> None:
         super().__init__(message)
-        #: Whether the change only has to wait for an earlier entry to commit.
+        #: Whether a retry can succeed, because the change only has to wait for an earlier entry to commit.
         self.is_transient = is_transient
 
 
@@ -147,7 +150,7 @@ class DirectoryInUse(StorageError):
 
 
 class StateMoved(StorageError):
-    """The state directory belongs to a datastore that the cluster has left."""
+    """The state directory is out of date, because the cluster has since migrated to another datastore."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(
@@ -162,7 +165,7 @@ class EncryptionKeyError(StorageError):
 
 
 class StateLocked(EncryptionKeyError):
-    """The key file is encrypted with the cluster's unlock key (autolock)."""
+    """The state directory cannot be decrypted, because the unlock key is missing or wrong (autolock)."""
 
     def __init__(self, file: Path, reason: str) -> None:
         super().__init__(
@@ -172,7 +175,7 @@ class StateLocked(EncryptionKeyError):
 
 
 class LogCorrupt(StorageError):
-    """An acknowledged log record cannot be read."""
+    """The log on disk is corrupt: a record that was already acknowledged cannot be read."""
 
     def __init__(self, file: Path, offset_bytes: int, reason: str) -> None:
         #: The corrupt segment.
@@ -183,7 +186,7 @@ class LogCorrupt(StorageError):
 
 
 class SnapshotCorrupt(StorageError):
-    """A snapshot cannot be read back."""
+    """A snapshot file is corrupt and cannot be read."""
 
     def __init__(self, file: Path, offset_bytes: int, reason: str) -> None:
         #: The corrupt snapshot.
@@ -194,7 +197,7 @@ class SnapshotCorrupt(StorageError):
 
 
 class UnknownFormat(StorageError):
-    """An intact file was written by a newer version."""
+    """A file in the state directory is intact, but has a format that only a newer version of orch reads."""
 
     def __init__(self, file: Path, found: int, known: int) -> None:
         super().__init__(
@@ -244,7 +247,7 @@ class ApplyFailed(FatalError):
 
 
 class StateUnsupported(FatalError):
-    """The state machine refuses a snapshot or an entry, because a version that it does not support wrote it."""
+    """The state machine refuses a snapshot or an entry that an unsupported version of orch wrote."""
 
 
 class Removed(FatalError):
@@ -268,7 +271,10 @@ class UnexpectedDatastoreError(FatalError):
 
 
 class SafetyViolation(FatalError):
-    """A Raft safety property was violated. Raised before anything is overwritten."""
+    """The managers disagree about committed entries, which violates a safety property of Raft.
+
+    This is raised before anything is overwritten.
+    """
 
     def __init__(self, what: str) -> None:
         super().__init__(

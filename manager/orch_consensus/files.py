@@ -1,6 +1,6 @@
-"""The file system interface of the log.
+"""The file system interface that the Raft log and the key file use, and its real implementation.
 
-All file access goes through it, so tests can simulate lost writes, torn writes and I/O errors.
+All their file access goes through this interface, so that tests can simulate lost writes, torn writes and I/O errors.
 """
 
 import fcntl
@@ -86,7 +86,10 @@ class Files(Protocol):
 
 
 def replace_file(files: Files, path: Path, content: bytes) -> None:
-    """Replaces a small file atomically and durably. After an OSError, it has its old or its new content."""
+    """Replaces a small file atomically and durably, by renaming a synced temporary file over it.
+
+    After an OSError, the file has either its old or its new content.
+    """
     temp_path = path.with_suffix(".tmp")
     if temp_path.name in files.list(path.parent):
         files.remove(temp_path)
@@ -126,7 +129,7 @@ class _OsFile:
 
 
 class _FlockLock:
-    """A lock that the kernel drops when its holder dies."""
+    """A flock(2) lock on an open file. The kernel releases the lock if its holder dies."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -138,7 +141,7 @@ class _FlockLock:
 
 
 class OsFiles:
-    """The real file system."""
+    """The implementation of `Files` that uses the real file system."""
 
     def lock(self, path: Path) -> DirectoryLock | None:
         """Locks a file with flock(2). Returns None if it is already locked."""

@@ -1,8 +1,9 @@
-"""The file of the data encryption keys, in plaintext or encrypted with the cluster's unlock key (autolock).
+"""Reads and writes the key file, which holds the keys that encrypt a manager's stored state.
 
-The file is owner-only and replaced atomically. In plaintext it holds a formatted `Keyring`. An encrypted file has one
-line, `sealed-1 <salt> <ciphertext and tag>` in hex. The cipher is AES-256-GCM, under a key derived from the unlock key
-and the salt (HKDF, RFC 5869). Every write uses a new salt, so the nonce can be constant.
+Only its owner can access the file, and it is replaced atomically. Normally it holds a formatted `Keyring` in plaintext.
+With autolock, it is encrypted with the cluster's unlock key and has one line, `sealed-1 <salt> <ciphertext and tag>`,
+in hex. The cipher is AES-256-GCM, under a key derived from the unlock key and the salt (HKDF, RFC 5869). Every write
+uses a new salt, so the nonce can be constant.
 """
 
 from pathlib import Path
@@ -16,16 +17,16 @@ from orch_consensus.errors import EncryptionKeyError, StateLocked
 from orch_consensus.files import Files, replace_file
 from orch_consensus.keys import KEY_BYTES, Keyring, new_salt
 
-#: Both values are part of the file format, so they keep their old words.
+#: The tag and the purpose are part of the file format, so they must not change although their wording is outdated.
 _ENCRYPTED_TAG = "sealed-1"
 _PURPOSE = b"orch raft data keys"
 _NONCE = bytes(12)
-#: Shorter unlock keys could be guessed.
+#: The minimum length of an unlock key. A shorter key could be guessed.
 MIN_UNLOCK_KEY_BYTES = 16
 
 
 def create_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> Keyring:
-    """Generates an encryption key and writes it to the key file.
+    """Generates a keyring with one new encryption key, writes it to the key file and returns it.
 
     Raises:
         OSError: A disk operation failed.
@@ -46,7 +47,7 @@ def write_key_file(files: Files, path: Path, keyring: Keyring, unlock_key: bytes
 
 
 def is_encrypted(files: Files, path: Path) -> bool:
-    """Returns whether the file needs an unlock key, or False if it cannot be read."""
+    """Returns whether the key file is encrypted with an unlock key. Returns False if it cannot be read."""
     try:
         return files.read(path).startswith(_ENCRYPTED_TAG.encode())
     except OSError:
@@ -54,7 +55,7 @@ def is_encrypted(files: Files, path: Path) -> bool:
 
 
 def read_key_file(files: Files, path: Path, unlock_key: bytes | None = None) -> Keyring:
-    """Reads the encryption keys.
+    """Reads the encryption keys from the key file, decrypting it with the unlock key if necessary.
 
     The unlock key is ignored for a plaintext file, so a manager can keep its arguments after autolock is turned off.
 

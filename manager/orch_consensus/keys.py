@@ -23,7 +23,10 @@ SALT_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The encryption keys by ID."""
+    """An immutable set of data encryption keys, by key ID.
+
+    The current key encrypts new data. The other keys decrypt data that was written before a key rotation.
+    """
 
     #: ID of the key that encrypts new data.
     current_id: bytes
@@ -83,7 +86,7 @@ class Keyring:
         return "".join(f"{key_id.hex()} {key.hex()}\n" for key_id, key in ordered)
 
     def cipher(self, key_id: bytes, salt: bytes, purpose: bytes, file: Path) -> AESGCM:
-        """Derives the cipher for one file.
+        """Returns the AES-GCM cipher for one file, with a key derived from an encryption key and a salt.
 
         Args:
             key_id: The key ID from the file's header.

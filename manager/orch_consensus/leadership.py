@@ -1,4 +1,4 @@
-"""Publishes leadership changes."""
+"""Broadcasts a datastore's leadership changes to the parts of the manager that watch them."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -15,11 +15,11 @@ class Membership:
     removed_ids: frozenset[int] = frozenset()
 
     def find(self, raft_id: int) -> Member | None:
-        """Returns the member with this ID, if any."""
+        """Returns the current member with this Raft ID, or None if there is none."""
         return next((member for member in self.members if member.raft_id == raft_id), None)
 
     def refusal_reason(self, change: MembershipChange) -> str | None:
-        """Returns why a change is invalid, or None if it is valid."""
+        """Returns why a change cannot be made to this membership, or None if the change is valid."""
         existing = self.find(change.member.raft_id)
         if change.action is MembershipAction.ADD_LEARNER:
             return self._addition_refusal_reason(change.member.raft_id, existing)
@@ -41,7 +41,7 @@ class Membership:
         return "it is already a member" if existing else None
 
     def after(self, change: MembershipChange) -> "Membership":
-        """Returns the membership after a change.
+        """Returns the membership that results from applying a change to this membership.
 
         An invalid change is ignored, because raising an error would stop every member that applies the entry.
         """

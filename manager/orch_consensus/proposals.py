@@ -12,7 +12,7 @@ from orch_consensus.errors import ProposalError, ProposalOutcomeUnknown
 
 
 class Proposal:
-    """A proposed entry and the future that its caller awaits."""
+    """A pending write: the data proposed for a log entry, its deadline and the future its caller awaits."""
 
     __slots__ = ("data", "deadline_s", "index", "outcome", "started_s", "term", "timeout_s")
 
@@ -32,7 +32,11 @@ class Proposal:
 
 
 class ProposalTracker:
-    """The proposals waiting to be appended, and those in flight in index order."""
+    """Tracks this member's pending proposals until they are applied, fail or time out.
+
+    A proposal is first `waiting` in a queue. Once it has been appended to the log it is *in flight*, and is kept in
+    index order until its entry is applied.
+    """
 
     def __init__(self) -> None:
         self.waiting: deque[Proposal] = deque()
@@ -46,12 +50,16 @@ class ProposalTracker:
         return itertools.chain(self._in_flight, self.waiting)
 
     def add(self, proposal: Proposal) -> None:
-        """Queues a proposal."""
+        """Queues a proposal to be appended to the log."""
         self.waiting.append(proposal)
         self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
     def take_batch(self, max_entries: int, max_bytes: int) -> list[Proposal]:
-        """Removes and returns the next batch, skipping proposals that were cancelled or have expired."""
+        """Removes the next batch of proposals from the queue and returns it.
+
+        Proposals that were cancelled or have expired are dropped. The first proposal is taken even if it exceeds
+        `max_bytes`.
+        """
         batch: list[Proposal] = []
         size_bytes = 0
         waiting = self.waiting
@@ -67,23 +75,27 @@ class ProposalTracker:
         return batch
 
     def put_back(self, batch: list[Proposal]) -> None:
-        """Returns a refused batch to the front of the queue."""
+        """Puts a batch that could not be appended back at the front of the queue."""
         self.waiting.extendleft(reversed(batch))
 
     def written(self, batch: list[Proposal], first_index: int, term: int) -> None:
-        """Marks a batch as appended to the log at `first_index`."""
+        """Marks a batch of proposals as in flight, with consecutive log indexes from `first_index`."""
         for index, proposal in enumerate(batch, first_index):
             proposal.index, proposal.term = index, term
         self._in_flight.extend(batch)
 
     def put_in_flight(self, proposal: Proposal, index: int, term: int) -> None:
-        """Tracks a proposal that was appended without being queued."""
+        """Marks a proposal as in flight that bypassed the queue, such as a membership change."""
         proposal.index, proposal.term = index, term
         self._in_flight.append(proposal)
         self._next_deadline_s = min(self._next_deadline_s, proposal.deadline_s)
 
     def resolve(self, entry: Entry, result: object) -> None:
-        """Resolves the local proposal, if any, that matches an applied entry's index and term."""
+        """Completes the in-flight proposal that belongs to an applied entry, if this member proposed it.
+
+        Any other in-flight proposal at or before the entry's index was overwritten by another leader, and fails with
+        `ProposalOutcomeUnknown`.
+        """
         in_flight = self._in_flight
         while in_flight and in_flight[0].index <= entry.index:
             proposal = in_flight.popleft()
@@ -93,7 +105,7 @@ class ProposalTracker:
                 proposal.outcome.set_result(Applied(entry.index, entry.term, result))
 
     def expire(self, now_s: float) -> None:
-        """Fails the proposals whose deadline has passed."""
+        """Fails the proposals whose deadline has passed with `ProposalOutcomeUnknown`."""
         if now_s < self._next_deadline_s:
             return
         self._next_deadline_s = float("inf")

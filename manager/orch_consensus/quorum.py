@@ -1,4 +1,4 @@
-"""How many managers a cluster needs. The answer depends on its datastore."""
+"""The rules for how many managers must be alive, which each datastore defines by subclassing `Quorum`."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """A member as the leader sees it."""
+    """The facts about one member that the quorum rules need, as the leader sees them."""
 
     raft_id: int
-    #: Whether it is a voter.
+    #: Whether the member is a voter.
     votes: bool = True
-    #: Whether it is known to be alive. Always true for the leader.
+    #: Whether the member is known to be alive. Always true for the leader.
     reachable: bool = True
 
 
@@ -22,7 +22,7 @@ def majority(voters: int) -> int:
 
 
 class Quorum(ABC):
-    """A datastore's rules about the number of managers."""
+    """A datastore's rules for how many managers must be alive, and when a manager may be removed."""
 
     @abstractmethod
     def needed(self, voters: int) -> int:
@@ -34,17 +34,23 @@ class Quorum(ABC):
 
     @abstractmethod
     def no_leader(self, voters: int) -> tuple[str, str]:
-        """Returns what an election is waiting for, and what to do if that never happens."""
+        """Returns the cause and the advice for the error message that says that the cluster has no leader.
+
+        The cause says what the election is waiting for. The advice says what to do if no leader is elected.
+        """
 
     def failure_tolerance(self, members: Iterable[MemberStatus]) -> int:
-        """Returns how many more managers can fail, counting unreachable ones as failed. Never negative."""
+        """Returns how many more voting managers can fail before the cluster cannot have a leader.
+
+        Unreachable managers count as already failed. The result is never negative.
+        """
         voters = [member for member in members if member.votes]
         return max(0, sum(voter.reachable for voter in voters) - self.needed(len(voters)))
 
     def removal_problem(self, members: Iterable[MemberStatus], raft_id: int) -> str:
-        """Returns why a manager cannot be removed or demoted, or an empty string.
+        """Returns why a manager cannot safely be removed or demoted, or "" if it can.
 
-        Enough of the remaining managers must be reachable (SwarmKit: CanRemoveMember).
+        Enough of the remaining voters must be reachable to form a quorum (SwarmKit: CanRemoveMember).
         """
         voters = [member for member in members if member.votes]
         remaining = [voter for voter in voters if voter.raft_id != raft_id]

@@ -1,4 +1,7 @@
-"""A datastore that can be replaced while the manager keeps its connections, its store and its unlock key."""
+"""A wrapper that lets a running manager switch datastores, as `orch cluster migrate` requires.
+
+The manager keeps its connections, its store and its unlock key during the switch.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,11 @@ from orch_consensus.quorum import Quorum
 
 
 class ReplaceableDatastore:
-    """A `Datastore` that can be replaced. Its callers see the replacement as an election."""
+    """A `Datastore` that delegates to another datastore, which can be swapped at run time.
+
+    To callers, the swap looks like an election: for a moment there is no leader, so writes raise `NotLeader` and read
+    barriers wait.
+    """
 
     def __init__(self, datastore: Datastore) -> None:
         self.current = datastore
@@ -31,11 +38,14 @@ class ReplaceableDatastore:
 
     @property
     def quorum(self) -> Quorum:
-        """See `Datastore`."""
+        """The current datastore's rules for how many managers must be alive."""
         return self.current.quorum
 
     async def replace(self, make_next: Callable[[], Awaitable[Datastore]]) -> None:
-        """Stops the datastore, then creates and starts the next one. If this fails, the process must exit."""
+        """Stops the current datastore, then creates its successor with `make_next` and starts it.
+
+        If this fails, the process must exit.
+        """
         self._interim = replace(self.current.status(), role=Role.FOLLOWER, leader_id=None)
         self._is_running.clear()
         await self.current.stop()
@@ -65,7 +75,7 @@ class ReplaceableDatastore:
         await self.current.stop()
 
     async def wait_stopped(self) -> None:
-        """Waits until a datastore stops without being replaced."""
+        """Waits until the datastore stops for good. A stop that is part of a replacement does not count."""
         while True:
             datastore = await self._running()
             await datastore.wait_stopped()
@@ -73,7 +83,10 @@ class ReplaceableDatastore:
                 return
 
     async def leadership(self) -> AsyncIterator[LeadershipChange]:
-        """Yields the leadership of one datastore after the other."""
+        """Yields the leadership changes of the current datastore, and continues with each replacement.
+
+        Between two datastores, it yields a change that says that there is no leader.
+        """
         while True:
             datastore = await self._running()
             async for change in datastore.leadership():
@@ -83,7 +96,10 @@ class ReplaceableDatastore:
             yield LeadershipChange(self.status().term, is_leader=False, leader_id=None)
 
     async def read_barrier(self) -> int:
-        """Waits until a local read is linearizable, on the next datastore if there is one by then."""
+        """Waits until a local read is linearizable, and returns the index of the last applied entry.
+
+        If the datastore is replaced during the wait, the barrier is retried on the new datastore.
+        """
         while True:
             datastore = await self._running()
             try:
@@ -110,18 +126,24 @@ class ReplaceableDatastore:
         return self._interim or self.current.status()
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """See `Datastore`."""
+        """Proposes an entry to the current datastore and waits until it is durable and applied.
+
+        Raises `NotLeader` during a replacement, and otherwise the errors of `Datastore.propose`.
+        """
         return await self._for_writing().propose(data, timeout_s=timeout_s)
 
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
-        """See `Datastore`."""
+        """Changes the membership of the current datastore. Raises `NotLeader` during a replacement."""
         return await self._for_writing().change_membership(change, timeout_s=timeout_s)
 
     async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
-        """See `Datastore`."""
+        """Transfers the leadership to another voter. Raises `NotLeader` during a replacement."""
         await self._for_writing().transfer_leadership(to_raft_id, timeout_s=timeout_s)
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """See `Datastore`."""
+        """Encrypts the key file with an unlock key (autolock), or decrypts it if the key is None.
+
+        If a replacement is in progress, this waits for it and applies to the new datastore.
+        """
         datastore = await self._running()
         await datastore.set_unlock_key(unlock_key)

@@ -1,1 +1,4 @@
-"""A datastore that keeps the log in etcd. docs/internals/etcd.md describes the design."""
+"""The datastore that keeps the managers' log in an external etcd cluster instead of on their disks.
+
+docs/internals/etcd.md describes the design.
+"""

@@ -1,4 +1,4 @@
-"""Keeps the local state machine in step with the log in etcd."""
+"""Applies the log in etcd to this manager's state machine, restoring a snapshot when necessary."""
 
 import asyncio
 import io
@@ -21,9 +21,10 @@ _log = loggers.get("etcd")
 
 
 class AppliedState:
-    """The applied state: the state machine, the membership and their position in the log.
+    """This manager's in-memory copy of the state: the state machine, the membership and the log position.
 
-    Only one task may change it at a time.
+    The leader and the followers both advance it by applying records, which are the batches of entries stored in etcd.
+    Only one asyncio task may change it at a time.
     """
 
     def __init__(self, machine: StateMachine, observer: Observer) -> None:
@@ -36,10 +37,11 @@ class AppliedState:
         self._record_index = 0
 
     def apply(self, record: Record) -> None:
-        """Applies the next record and resolves its proposals.
+        """Applies the entries of the next log record, and resolves their proposals.
 
         Raises:
-            LogRewound, ApplyFailed: The process must exit.
+            LogRewound: The record does not continue the applied entries. The process must exit.
+            ApplyFailed: The state machine raised an exception. The process must exit.
         """
         if record.previous_term != self.applied.term:
             raise LogRewound
@@ -52,7 +54,10 @@ class AppliedState:
             pass
 
     async def apply_encrypted(self, state: SharedState, items: Iterable[etcd.KeyValue]) -> bool:
-        """Applies those records that come next, and returns whether any did."""
+        """Decrypts and applies the records in `items` that continue the log, and returns whether any did.
+
+        Records that were already applied, or that come after a gap, are skipped.
+        """
         before = self.applied.index
         for item in items:
             index = self.applied.index + 1
@@ -62,7 +67,7 @@ class AppliedState:
         return self.applied.index > before
 
     async def catch_up(self, state: SharedState, view: View) -> None:
-        """Applies the log up to the end that `view` shows, starting from a snapshot if necessary.
+        """Reads and applies the log up to the last index in `view`, starting from a snapshot if necessary.
 
         Raises:
             ExternalDatastoreError: etcd cannot be read, or a key is missing or was altered.
@@ -76,27 +81,37 @@ class AppliedState:
                     continue
             snapshot = (await state.view()).snapshot
             if snapshot.meta.index <= applied.index:
-                # Neither the log nor the snapshot continues this state: etcd has another history, or has lost a key.
+                # Neither the log nor the snapshot continues the local state, so etcd either has a different history or
+                # has lost a key.
                 if not await self._is_in_etcd(state, snapshot):
                     raise LogRewound
                 raise damaged(state.keys.record(applied.index + 1))
-            # A snapshot alone may be older than what this manager knew before its restart.
+            # A manager without state installs the snapshot together with the rest of the log, because the snapshot
+            # alone may be older than the state that this manager had before its restart.
             missing = await self._restore(state, snapshot, 0 if applied.index else view.last_index)
-            # If the snapshot has changed, the leader has trimmed that key meanwhile, and the next round starts over.
+            # A missing key is only damage if the snapshot is unchanged. Otherwise the leader has trimmed the key
+            # meanwhile, and the next iteration starts over.
             if missing and (await state.view()).snapshot == snapshot:
                 raise damaged(missing)
         if applied.index == view.last_index and applied.term != view.last_term:
             raise LogRewound
 
     async def _is_in_etcd(self, state: SharedState, snapshot: SnapshotManifest) -> bool:
-        """Returns whether etcd's snapshot or one of its records ends with the last entry that was applied."""
+        """Returns whether the last entry that this manager applied is part of the history in etcd.
+
+        That is the case if etcd's snapshot, or its copy of the last applied record, ends with the same index and term.
+        """
         found = (await state.client.get(state.keys.record(self._record_index))).kvs
         records = [Record.from_bytes(self._record_index, state.keys.decrypt(item.key, item.value)) for item in found]
         ends = [(record.entries[-1].index, record.entries[-1].term) for record in records]
         return (self.applied.index, self.applied.term) in [(snapshot.meta.index, snapshot.meta.term), *ends]
 
     async def _restore(self, state: SharedState, snapshot: SnapshotManifest, last_index: int) -> bytes | None:
-        """Installs a snapshot and the log up to `last_index` in one step. If a key is gone, returns it instead."""
+        """Downloads a snapshot and the later records up to `last_index`, and installs them in one step.
+
+        Returns None on success. If something is missing from etcd, installs nothing and returns the missing key or key
+        prefix.
+        """
         started_s = time.monotonic()
         data = await state.read_snapshot(snapshot)
         if data is None:
@@ -111,7 +126,7 @@ class AppliedState:
                     index += len(records[-1].entries)
             if index == first:
                 return state.keys.record(index)
-        if data:  # a new cluster's snapshot has only a membership
+        if data:  # The snapshot of a new cluster has no data, only a membership.
             install = await asyncio.to_thread(self.machine.restore, io.BytesIO(data))
             install()
             self._observer.snapshot_installed(time.monotonic() - started_s)

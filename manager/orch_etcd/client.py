@@ -1,6 +1,6 @@
-"""Calls etcd through one endpoint at a time, and moves on to the next when it fails.
+"""A gRPC client for etcd that uses one endpoint at a time and fails over to the next.
 
-A call without an answer is sent again, so every request must be safe to repeat, and to arrive late.
+An unanswered call is retried, so every request must be idempotent, and harmless if it reaches etcd late.
 """
 
 import asyncio
@@ -21,15 +21,17 @@ from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, LeaseStub, WatchStub
 from orch_support.cancellation import CancellationGuard
 
-#: Makes a member without a quorum refuse calls and end watches, instead of leaving them waiting.
+#: gRPC metadata that makes an etcd member without a quorum refuse calls and end watches, instead of leaving them
+#: waiting.
 REQUIRE_LEADER = (("hasleader", "true"),)
-#: The time limit at one endpoint. A sick member may still accept connections.
+#: The timeout of one attempt at one endpoint. An unhealthy member may accept connections but never answer.
 ATTEMPT_S = 1.5
-#: The time limit for a request or response of megabytes.
+#: The timeout of an attempt whose request or response may be megabytes in size.
 BULK_ATTEMPT_S = 10.0
-#: How long a call is repeated. An election in etcd takes up to 2 s.
+#: How long a failing call is retried. This outlasts an election in etcd, which takes up to 2 s.
 _RETRY_FOR_S = 3.0
-#: How long a connection is kept although its calls fail. A new one may lead to another member behind the same URL.
+#: The minimum age of a failing connection before it is replaced. A new connection may reach another member behind the
+#: same URL.
 _RECONNECT_S = 3.0
 _PAUSE_S = 0.05
 CORRUPT = "refuses writes, because it has found a member's data to be corrupt"
@@ -46,18 +48,21 @@ class EtcdClient:
     def __init__(self) -> None:
         self.endpoints: tuple[EtcdEndpoint, ...] = ()
         self.tls_files: TlsFiles | None = None
-        #: The ID of the etcd cluster whose answers count, or 0 before the first.
+        #: The ID of the etcd cluster whose answers are accepted, or 0 before the first answer.
         self.cluster_id = 0
         self._current = 0
         #: How long the last answer took.
         self._latency_s = 0.0
-        #: The time limit of each running watch. `_use` lets them expire, which restarts the watches.
+        #: The timeout of each running watch. `_use` makes them expire, which restarts the watches on the new endpoint.
         self._watches: set[asyncio.Timeout] = set()
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = asyncio.Event()
 
     def configure(self, spec: DatastoreSpec, tls_files: TlsFiles) -> None:
-        """Sets the endpoints and TLS files. Calls in progress may finish on the old connections."""
+        """Switches the client to these endpoints and TLS files, unless they are unchanged.
+
+        Calls in progress may finish on the old connections.
+        """
         if tls_files == self.tls_files and list(spec.endpoints) == [each.url for each in self.endpoints]:
             return
         for old in self.endpoints:
@@ -67,7 +72,10 @@ class EtcdClient:
         self._use(0)
 
     def _close_later(self, channel: grpc.aio.Channel) -> None:
-        """Closes a channel after a while. Closing cancels the tasks that wait for its calls, and fails their next."""
+        """Closes a channel in the background, after a delay that lets its calls finish.
+
+        Closing the channel at once would cancel the asyncio tasks that wait for its calls, and fail their next call.
+        """
 
         async def close() -> None:
             with contextlib.suppress(TimeoutError):
@@ -95,7 +103,11 @@ class EtcdClient:
     async def transact(
         self, conditions: Sequence[etcd.Compare], operations: Sequence[etcd.RequestOp], *, attempt_s: float = ATTEMPT_S
     ) -> bool:
-        """Performs the operations atomically if all conditions hold. Returns whether the last attempt did."""
+        """Runs an etcd transaction, which performs the operations atomically if all conditions hold.
+
+        Returns whether the conditions held in the last attempt. False does not prove that nothing was written, because
+        an earlier, unanswered attempt may have succeeded.
+        """
         request = etcd.TxnRequest(compare=conditions, success=operations)
         return bool((await self._call(lambda channel: KVStub(channel).Txn, request, attempt_s)).succeeded)
 
@@ -104,12 +116,12 @@ class EtcdClient:
         await self._call(lambda channel: KVStub(channel).DeleteRange, etcd.DeleteRangeRequest(key=key, range_end=end))
 
     async def compact(self, revision: int) -> None:
-        """Discards the history of all keys before a revision."""
+        """Compacts etcd's history, discarding the old values of all keys before a revision."""
         with contextlib.suppress(Obsolete):
             await self._call(lambda channel: KVStub(channel).Compact, etcd.CompactionRequest(revision=revision))
 
     async def grant_lease(self, ttl_s: int) -> etcd.LeaseResponse:
-        """Returns a new lease. etcd raises a time to live that is below its minimum."""
+        """Creates a lease and returns its ID and time to live, which etcd may have increased to its minimum."""
         request = etcd.LeaseGrantRequest(ttl_s=ttl_s)
         response: etcd.LeaseResponse = await self._call(lambda channel: LeaseStub(channel).LeaseGrant, request)
         return response
@@ -118,34 +130,39 @@ class EtcdClient:
         """Renews a lease, and returns its time to live in seconds, which is 0 if it has expired."""
 
         def method(channel: grpc.aio.Channel) -> Any:
-            # Each renewal has a stream of its own, so that it has a time limit.
+            # Each renewal uses a separate stream, so that each has its own timeout.
             async def renew(request: etcd.LeaseRequest, **options: Any) -> int:
                 stub: Any = LeaseStub(channel)
                 stream = stub.LeaseKeepAlive(**options)
-                stream.add_done_callback(
-                    lambda _: None
-                )  # lets it end on its own; etcd counts cancellations as failures
-                with contextlib.suppress(asyncio.InvalidStateError):  # `read` raises the cause
+                # The callback lets the stream end normally, because etcd counts a cancellation as a failure.
+                stream.add_done_callback(lambda _: None)
+                with contextlib.suppress(asyncio.InvalidStateError):  # If the write fails, `read` raises the cause.
                     await stream.write(request)
                 response = await stream.read()
-                with contextlib.suppress(grpc.aio.InternalError):  # the connection has just broken
-                    await stream.done_writing()  # any sooner, and etcd's gRPC proxy would not answer
+                with contextlib.suppress(grpc.aio.InternalError):  # Raised if the connection has just broken.
+                    # Only after the response, because otherwise etcd's gRPC proxy would not answer.
+                    await stream.done_writing()
                 return response.ttl_s if response else 0
 
             return renew
 
-        # A member that hangs must be left well before the lease ends, but a slow etcd must get the time that it needs.
+        # The timeout must be short enough to fail over from a hung member well before the lease expires. It grows with
+        # the measured latency, so that a slow etcd still has time to answer.
         attempt_s = min(ATTEMPT_S, ATTEMPT_S / 2 + self._latency_s)
         return int(max(0, await self._call(method, etcd.LeaseRequest(id=lease_id), attempt_s)))
 
     async def revoke_lease(self, lease_id: int) -> None:
-        """Ends a lease and deletes its keys."""
+        """Revokes a lease, which deletes the keys attached to it. A lease that has already expired is ignored."""
         with contextlib.suppress(Obsolete):
             await self._call(lambda channel: LeaseStub(channel).LeaseRevoke, etcd.LeaseRequest(id=lease_id))
 
     async def check_endpoints(self, key: bytes) -> None:
-        """Checks that every endpoint can read a key, and that all belong to the same etcd cluster."""
-        await self.get(key)  # outlasts an election
+        """Checks that every endpoint can read a key, and that all belong to the same etcd cluster.
+
+        Raises:
+            ExternalDatastoreError: One of the checks failed.
+        """
+        await self.get(key)  # This call retries, so it waits out an election in etcd.
         request = etcd.RangeRequest(key=key)
         failures = {}
         clusters = {}
@@ -165,10 +182,11 @@ class EtcdClient:
             )
 
     async def watch(self, key: bytes, end: bytes, notify: Callable[[list[etcd.KeyValue]], None]) -> None:
-        """Reports changes of a range until cancelled.
+        """Watches a range of keys, and calls `notify` with each batch of changed keys until cancelled.
 
-        A watch starts at the present, so compaction cannot affect it. It reports an empty list each time it starts,
-        because changes may have been missed.
+        The watch is restarted whenever it fails. It always starts at the current revision, so compaction cannot affect
+        it, but changes may have been missed. To signal that, `notify` is called with an empty list each time the watch
+        starts.
         """
         request = etcd.WatchRequest(create=etcd.WatchRequest.Create(key=key, range_end=end))
         while True:
@@ -210,8 +228,9 @@ class EtcdClient:
                 self._latency_s = loop.time() - started_s
                 return response
             has_tried_all = attempt >= len(self.endpoints)
-            if endpoint is self.endpoints[self._current]:  # a concurrent call may have moved on already
-                is_connected = endpoint.channel.get_state() is grpc.ChannelConnectivity.READY  # or gRPC is still trying
+            if endpoint is self.endpoints[self._current]:  # A concurrent call may have switched the endpoint already.
+                # A channel that is not ready needs no replacement, because gRPC is still trying to connect it.
+                is_connected = endpoint.channel.get_state() is grpc.ChannelConnectivity.READY
                 is_old = endpoint.connected_s + _RECONNECT_S < started_s
                 if is_connected and has_tried_all and is_old:
                     self._close_later(endpoint.channel)
@@ -224,7 +243,10 @@ class EtcdClient:
         raise await _explain(failures)
 
     async def _refuse_stray(self, endpoint: EtcdEndpoint, response: Any) -> None:
-        """Fails an attempt that a member answered from an empty or old state, because it was set up again alone."""
+        """Raises `StrayAnswer` if a response comes from a different etcd cluster than most endpoints serve.
+
+        This happens when a member was set up again on its own, and answers from an empty or old state.
+        """
         cluster_id = _cluster_of(response)
         if cluster_id in (0, self.cluster_id):
             return
@@ -233,17 +255,21 @@ class EtcdClient:
             raise StrayAnswer
 
     async def choose_cluster(self, known: dict[EtcdEndpoint, int]) -> None:
-        """Sets `cluster_id` to that of most endpoints, and asks those that are not known. A tie changes nothing."""
+        """Sets `cluster_id` to the etcd cluster ID that most endpoints report.
+
+        `known` maps endpoints to the cluster IDs that they have already reported, and the other endpoints are asked. In
+        a tie, the current ID is kept.
+        """
 
         async def ask(endpoint: EtcdEndpoint) -> int:
-            with contextlib.suppress(grpc.aio.AioRpcError):  # this call needs no quorum
+            with contextlib.suppress(grpc.aio.AioRpcError):  # etcd answers this call even without a quorum.
                 return _cluster_of(await ClusterStub(endpoint.channel).MemberList(etcd.Request(), timeout=ATTEMPT_S))
             return 0
 
         votes = Counter(known.values())
         pending = {asyncio.create_task(ask(endpoint)) for endpoint in self.endpoints if endpoint not in known}
         try:
-            # Once a majority agrees, a member that hangs need not be waited for.
+            # Stop as soon as a majority agrees, so that a hung member causes no delay.
             while pending and 2 * max(votes.values()) <= len(self.endpoints):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 votes.update(filter(None, (task.result() for task in done)))
@@ -253,15 +279,19 @@ class EtcdClient:
         self.cluster_id = max(votes, key=lambda each: (votes[each], each == self.cluster_id))
 
     def _use(self, position: int) -> None:
-        """Changes the endpoint, also that of the watches."""
+        """Switches to the endpoint at this position in `endpoints`, and restarts the running watches there."""
         self._current = position
         while self._watches:
             self._watches.pop().reschedule(0)
 
 
 def _cluster_of(response: Any) -> int:
-    """Returns the ID of the answering cluster, or 0. Each response has a header, if only as an unknown field."""
-    if isinstance(response, int):  # `renew_lease` passes on only the time to live
+    """Returns the ID of the etcd cluster that sent a response, or 0 if the response does not say.
+
+    Every response from etcd has a header with this ID. Most of our message types omit the header, so it is recovered
+    from the message's unknown fields.
+    """
+    if isinstance(response, int):  # The result of `renew_lease` is only the time to live.
         return 0
     if not isinstance(response, etcd.RangeResponse):
         response = etcd.Response.FromString(response.SerializeToString())
@@ -269,8 +299,12 @@ def _cluster_of(response: Any) -> int:
 
 
 def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> ExternalDatastoreError | None:
-    """Returns the error for a call that every member would refuse, or None if another attempt may succeed."""
-    # These texts come from etcd and gRPC, whose status codes do not tell the causes apart.
+    """Converts a gRPC error into orch's error if every etcd member would refuse the call in the same way.
+
+    Returns None if a retry, possibly at another member, may succeed. `was_repeated` says that the failed attempt was
+    itself a retry.
+    """
+    # Match on the messages of etcd and gRPC, because their status codes do not distinguish these causes.
     details = error.details() or ""
     if "space exceeded" in details:
         return QuotaExceeded(was_repeated=was_repeated)
@@ -289,13 +323,13 @@ def refusal_of(error: grpc.aio.AioRpcError, *, was_repeated: bool = False) -> Ex
 
 
 async def _explain(failures: dict[EtcdEndpoint, grpc.aio.AioRpcError]) -> ExternalDatastoreError:
-    """Returns one error that names the cause at each endpoint."""
+    """Diagnoses the failed call at each endpoint, and returns one error that names all the causes."""
     causes = await asyncio.gather(*(asyncio.to_thread(each.explain, failure) for each, failure in failures.items()))
     urls: dict[str, list[str]] = {}
     for endpoint, cause in sorted(zip(failures, causes, strict=True), key=lambda pair: pair[0].url):
         urls.setdefault(cause.reason, []).append(endpoint.url)
     reason = ", and ".join(f"etcd at {', '.join(group)} {reason}" for reason, group in urls.items())
-    # A member that has answered knows more than one that has not.
+    # Prefer the advice for a member that answered, because it says more about the cause than an unreachable member.
     answered = [cause for cause in causes if isinstance(cause, NoQuorum)]
     best = answered[0] if answered else causes[0]
     return ExternalDatastoreError(reason, best.advice)

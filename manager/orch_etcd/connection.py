@@ -1,4 +1,4 @@
-"""Connects a manager to etcd with the files in its state directory, and follows changes of those files."""
+"""Connects a manager to etcd using the files in its state directory, and reloads them when they change."""
 
 import asyncio
 import contextlib
@@ -30,13 +30,16 @@ _MONITOR_S = 2.0
 
 
 class EtcdConnection:
-    """A locked state directory and the client that it configures.
+    """A manager's connection to etcd, together with the state directory that configures it.
+
+    The constructor locks the directory, which holds the endpoints, the encryption key and the member's ID. The
+    connection owns the etcd client and the monitor of etcd's health.
 
     Raises:
-        StorageError: The directory is empty, in use or locked.
+        StorageError: The directory is empty, is in use by another process, or needs an unlock key.
     """
 
-    #: Set by `open`.
+    #: The cluster's state in etcd. Set by `open`.
     state: SharedState
 
     def __init__(self, directory: Path, unlock_key: bytes | None) -> None:
@@ -46,7 +49,7 @@ class EtcdConnection:
         self._unlock_key = unlock_key
         self.member = files.read_member(directory)
         self.access = DatastoreAccess()
-        with contextlib.suppress(ExternalDatastoreError):  # `open` reports it
+        with contextlib.suppress(ExternalDatastoreError):  # `open` reads the files again and reports the error.
             self.access = files.read_access(directory, unlock_key)
         lock = OsFiles().lock(directory / files.LOCK)
         if lock is None:
@@ -61,14 +64,18 @@ class EtcdConnection:
         self._term_changed = asyncio.Event()
 
     async def open(self) -> SharedState:
-        """Reads the files again. The encryption key changes only here, and the next view checks it before any write.
+        """Reloads the settings and the encryption key, and returns the object for accessing the state in etcd.
+
+        The encryption key is only ever reloaded here. The next read of the meta keys (`SharedState.view`) verifies the
+        key before anything is written with it.
 
         Raises:
             ExternalDatastoreError: A file cannot be used.
             StateLocked: The key file was replaced by an encrypted one. The process must exit, so that it can be
                 unlocked.
         """
-        if not self._is_open.is_set():  # shown until the first measurement, which needs all the files
+        # Show a placeholder status until the first health check, which can only run once all the files have been read.
+        if not self._is_open.is_set():
             spec = await asyncio.to_thread(files.read_spec, self._directory)
             unasked = tuple(EndpointStatus(url, "has not been asked yet") for url in spec.endpoints)
             self.monitor.status = ExternalDatastoreStatus(spec.prefix, unasked)
@@ -93,12 +100,16 @@ class EtcdConnection:
         spec.ca_pem = tls_files.ca.decode()  # A joining manager must get the CA that is in use now.
 
     async def close(self) -> None:
-        """Closes the connections and releases the directory."""
+        """Closes the connections to etcd and releases the lock on the state directory."""
         self._lock.release()
         await self.client.close()
 
     async def maintain(self) -> None:
-        """Measures etcd, makes room when it is full, and picks up new endpoints and certificates, until cancelled."""
+        """Runs the periodic upkeep of the connection until cancelled.
+
+        Every few seconds, it checks etcd's health, frees space if etcd has just become full, and reloads the endpoints
+        and certificates from disk.
+        """
         await self._is_open.wait()
         while True:
             was_full = self.monitor.status.is_full
@@ -114,25 +125,31 @@ class EtcdConnection:
                         spec=spec, state_id=self.access.state_id, encryption_key=self.access.encryption_key
                     )
                 self.file_problem = None
-            except ExternalDatastoreError as error:  # the working connections stay
+            except ExternalDatastoreError as error:  # Keep using the existing connections.
                 self.file_problem = error
             await asyncio.sleep(_MONITOR_S)
 
     async def _make_room(self) -> None:
-        """Frees what can be freed without writing, so that defragmentation has something to gain."""
+        """Frees space in a full etcd by trimming the log and, if enabled, compacting etcd's history.
+
+        Neither step needs free space. They give the operator's defragmentation something to reclaim.
+        """
         _log.error("etcd.full")
         await self.state.trim(await self.state.view())
         if not self.access.spec.skip_compaction:
             await self.client.compact((await self.state.view()).revision)
 
     def saw_term(self, term: int) -> None:
-        """Records a term, if it is the highest so far."""
+        """Remembers a term if it is the highest that this manager has seen, for `save_terms` to persist."""
         if term > self.member.term:
             self.member = replace(self.member, term=term)
             self._term_changed.set()
 
     async def save_terms(self) -> None:
-        """Writes the highest term to disk whenever it changes, until cancelled. No election waits for this."""
+        """Writes the highest term that this manager has seen to disk whenever it changes, until cancelled.
+
+        Elections do not wait for this write, and a failure is only logged.
+        """
         while True:
             await self._term_changed.wait()
             self._term_changed.clear()
@@ -142,7 +159,11 @@ class EtcdConnection:
                 _log.warning("etcd.term_not_saved", reason=error)
 
     async def set_unlock_key(self, unlock_key: bytes | None) -> None:
-        """Encrypts or decrypts the key file. Raises `DurabilityLost` on failure."""
+        """Rewrites the key file, encrypted with the unlock key, or in plaintext if the unlock key is None.
+
+        Raises:
+            DurabilityLost: The file could not be written.
+        """
         try:
             async with self._key_file:
                 await asyncio.to_thread(files.write_key, self._directory, self.access, unlock_key)

@@ -1,10 +1,11 @@
-"""Follows the log, stands for election and leads, in one task.
+"""The main loop of a manager on etcd, which follows the log, stands for election and leads.
 
-A leader learns of an entry from the answer to its write, and a follower by reading the log. An answer can arrive after
-the leadership has ended, so two independent tasks could apply the same entry twice.
+A leader applies an entry when etcd confirms its write, whereas a follower applies the entries that it reads from the
+log. A confirmation can arrive after the leadership has ended, so two independent asyncio tasks could apply the same
+entry twice. A single task therefore either follows or leads, and stops the writer before it follows again.
 
-One task therefore either follows or leads, and stops the writer before it follows again. Watches can miss changes or
-hang, so the task decides who leads only on linearizable reads of the meta keys (a `View`).
+Watches can miss changes or hang, so the task decides who leads only from linearizable reads of the meta keys (a
+`View`).
 """
 
 import asyncio
@@ -33,22 +34,26 @@ from orch_rpc.addresses import parse_address
 from orch_support import loggers
 
 _log = loggers.get("etcd")
-#: How often the meta keys are read although no watch reported a change.
+#: How often the meta keys are polled, in case the watch misses a change.
 _POLL_S = 1.0
 _RETRY_S = 0.25
-#: How long a leader has to show that it is running, if it refuses connections from most managers.
+#: How long a leader has to answer a probe if its host refuses connections from most managers.
 _PROBE_S = 0.02
-#: The same if it refuses only a minority, which suggests a firewall. The embedded datastore tolerates as long a stall.
+#: How long a leader has to answer a probe if its host refuses only a minority, which suggests a firewall. The embedded
+#: datastore tolerates a stall of the same length.
 _MINORITY_PROBE_S = defaults.RAFT_ELECTION_MS / 1000
 _SNAPSHOT_RETRY_S = 10.0
-#: The share of etcd's quota that the entries between two snapshots may take.
+#: A snapshot is due at the latest when the entries since the last snapshot take up etcd's quota divided by this.
 _QUOTA_SHARE = 8
-#: Records from the watch that may wait. If there are more, they are read from etcd instead.
+#: How many records from the watch are buffered. If more arrive, the dropped records are read from etcd instead.
 _WATCHED_RECORDS = 64
 
 
 class Coordinator:
-    """This manager's part in the cluster."""
+    """Runs this manager's role on etcd: it follows the log, stands for election and leads if elected.
+
+    It also announces leadership changes and resolves read barriers.
+    """
 
     def __init__(
         self,
@@ -69,9 +74,9 @@ class Coordinator:
         #: The latest meta keys, or None while etcd cannot be read.
         self.view: View | None = None
         self.problem: ExternalDatastoreError | None = None
-        #: Set while this manager leads.
+        #: The writer of the current term while this manager leads, and None otherwise.
         self.writer: Writer | None = None
-        #: Set once this manager leads, follows or knows why it cannot.
+        #: Set once this manager is leading or following, or has found that it cannot use etcd.
         self.has_started = asyncio.Event()
         self._wake = asyncio.Event()
         self._applied = asyncio.Event()
@@ -82,7 +87,11 @@ class Coordinator:
         self._snapshot_index = 0
 
     async def run(self) -> None:
-        """Runs until cancelled. Raises `FatalError` if the process must exit."""
+        """Follows and leads until cancelled. While etcd is unusable, it sets `problem` and keeps retrying.
+
+        Raises:
+            FatalError: The process must exit.
+        """
         while True:
             try:
                 keys = (await self._connection.open()).keys
@@ -99,18 +108,22 @@ class Coordinator:
                 await asyncio.sleep(_RETRY_S)
 
     def refresh(self) -> None:
-        """Has the meta keys read again now."""
+        """Makes the main loop read the meta keys from etcd now, instead of at its next poll."""
         self._refresh_at_s = 0.0
         self._wake.set()
 
     def request_read(self) -> asyncio.Future[int]:
-        """Returns a future for the applied index, once it covers all that has been committed so far."""
+        """Starts a read barrier, and returns a future for its result.
+
+        The future resolves to the applied index once this manager has applied everything that was committed before the
+        call.
+        """
         self._readers.append(asyncio.get_running_loop().create_future())
         self.refresh()
         return self._readers[-1]
 
     def fail_readers(self, error: Exception) -> None:
-        """Fails all read barriers."""
+        """Fails all pending read barriers with this error."""
         readers, self._readers = self._readers, []
         for reader in readers:
             if not reader.done():
@@ -125,14 +138,14 @@ class Coordinator:
     # ---- following -------------------------------------------------------------------------------
 
     async def _follow(self) -> Leader:
-        """Applies the log until this manager is elected and has applied all of it."""
+        """Follows the log until this manager has been elected and has caught up, and returns it as the leader."""
         state = self._connection.state
         records = deque[etcd.KeyValue](maxlen=_WATCHED_RECORDS)
 
         def watched(items: list[etcd.KeyValue]) -> None:
             records.extend(item for item in items if item.value)
             self._wake.set()
-            if not items:  # the watch has just started, and may have missed changes
+            if not items:  # An empty list means that the watch has just started, and may have missed changes.
                 self.refresh()
 
         async def follow() -> Leader:
@@ -153,7 +166,10 @@ class Coordinator:
         return leader
 
     async def _follow_once(self) -> Leader | None:
-        """Catches up with etcd, and stands for election if necessary. Returns the leader if it is this manager."""
+        """Runs one iteration as a follower: catches up with etcd, and stands for election if necessary.
+
+        Returns the leader if that is this manager and it may start to lead, and None otherwise.
+        """
         readers = len(self._readers)
         view = await self._read_view()
         await self._local.catch_up(self._connection.state, view)
@@ -161,7 +177,8 @@ class Coordinator:
         former_lease_id = view.alive.get(self._connection.member.raft_id) if self._is_first_view else None
         self._is_first_view = False
         if former_lease_id:
-            # The lock on the directory proves that the process which held this lease has ended.
+            # This lease belongs to this manager's previous process. We hold the lock on the state directory, so that
+            # process has exited.
             await self._connection.client.revoke_lease(former_lease_id)
             self.refresh()
             return None
@@ -169,14 +186,15 @@ class Coordinator:
         self.problem = None
         leader = view.leader
         is_own = leader is not None and leader.raft_id == self._connection.member.raft_id
-        # Agents reject the older term of a restored etcd, so an election must then replace even a live leader.
+        # etcd's term goes back when etcd is restored from a backup. Agents reject that older term, so an election must
+        # replace even a live leader.
         is_rewound = view.term < self._connection.member.term
         holds_lease = leader is not None and leader.lease_id == self.lease.id
         if holds_lease and not self._is_voter():
-            await self.lease.revoke()  # lets a voter take over
+            await self.lease.revoke()  # This member may not lead, so it frees the leader's key for a voter.
             self.refresh()
             return None
-        # A term is led only once, because a write from the first time may still arrive.
+        # Never lead the same term twice, because a delayed write from the first time may still reach etcd.
         is_fresh_term = not is_rewound and view.term > self._led_term
         if holds_lease and is_fresh_term and self._may_lead():
             return leader
@@ -191,7 +209,10 @@ class Coordinator:
         return None
 
     async def _register(self, view: View) -> None:
-        """Makes sure that this manager has a lease and is listed as alive, unless etcd is full."""
+        """Obtains a lease for this manager and lists it as alive in etcd, if either is missing.
+
+        Nothing is done while etcd is full.
+        """
         raft_id = self._connection.member.raft_id
         with contextlib.suppress(DatastoreFull):
             if not self.lease.id:
@@ -200,7 +221,11 @@ class Coordinator:
                 await self._connection.state.register(raft_id, self.lease.id)
 
     async def elect(self, view: View, raft_id: int, lease_id: int, *conditions: etcd.Compare) -> None:
-        """Makes a manager the leader, unless there has been an election since `view`."""
+        """Makes a manager the leader in a new term, unless there has been an election since `view` was read.
+
+        The leader's key is attached to `lease_id`, which is that manager's lease. Any extra `conditions` must hold too.
+        The next view shows whether the election succeeded.
+        """
         seen = self._connection.member.term
         term = view.term + 1 if view.term >= seen else term_after_restore(seen, time.time())
         self._observer.election_started()
@@ -208,7 +233,7 @@ class Coordinator:
         self.refresh()
 
     async def _watch_leader(self) -> None:
-        """Takes over as soon as the leader's process has ended."""
+        """Watches the current leader's address, and tries to take over as soon as its process has exited."""
         while True:
             announced = self.leadership
             leader = self.view.leader if self.view is not None and announced.leader_id else None
@@ -239,7 +264,8 @@ class Coordinator:
         raft_id = self._connection.member.raft_id
         if view is not None and view.leader == leader and self._may_lead():
             with contextlib.suppress(ExternalDatastoreError):
-                # A firewall can refuse connections too, so the leader gets a chance to object.
+                # A firewall can refuse connections too, so first write a probe key, which a live leader answers by
+                # deleting it.
                 no_answer_condition = await self._connection.state.probe(leader, raft_id)
                 for _ in range(math.ceil(_MINORITY_PROBE_S / _PROBE_S)):
                     await asyncio.sleep(_PROBE_S)
@@ -249,7 +275,10 @@ class Coordinator:
                 await self.elect(view, raft_id, self.lease.id, no_answer_condition)
 
     def _is_suspected_by_majority(self) -> bool:
-        """Returns whether more than half of the running voters, among whom the leader counts, wait for its answer."""
+        """Returns whether a majority of the running voters suspect that the leader has exited.
+
+        A voter counts as suspecting if its probe is unanswered. The total of running voters includes the leader.
+        """
         if self.view is None:
             return False
         running = {voter.raft_id for voter in self._local.membership.voters} & self.view.alive.keys()
@@ -258,7 +287,10 @@ class Coordinator:
     # ---- leading ---------------------------------------------------------------------------------
 
     async def _lead(self, leader: Leader) -> None:
-        """Leads for one term. Raises `LeadershipLost` or `ExternalDatastoreError` at its end."""
+        """Acts as the leader for one term.
+
+        This never returns normally: it raises `LeadershipLost` or `ExternalDatastoreError` when the term ends.
+        """
         self._led_term = leader.term
         writer = self.writer = Writer(self._connection.state, self._local, leader, self._observer, self._on_applied)
         self._announce(leader)
@@ -286,7 +318,10 @@ class Coordinator:
             self._local.proposals.refuse_waiting(NotLeader(None, leader.raft_id))
 
     async def _confirm_leadership(self, writer: Writer) -> None:
-        """Answers probes and read barriers for as long as etcd names this leader."""
+        """Keeps checking in etcd that this manager is still the leader, and raises `LeadershipLost` if not.
+
+        After each successful check, it answers the followers' probes and resolves the pending read barriers.
+        """
         state, leader = self._connection.state, writer.leader
         if self._readers:
             self.refresh()
@@ -300,10 +335,11 @@ class Coordinator:
             if view.prober_ids:
                 await state.answer_probes()
             await self._register(view)
-            with contextlib.suppress(TimeoutError):  # the next view may show another end of the log
+            # After a timeout, try again with the next view, in which the log may end at a different index.
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
                     while readers and self._local.applied.index < view.last_index:
-                        self._applied.clear()  # the answer to the last write is on its way
+                        self._applied.clear()  # The last write is committed, but its confirmation has not arrived yet.
                         await self._applied.wait()
                 self._release_readers(readers)
 
@@ -338,7 +374,7 @@ class Coordinator:
                 self._snapshot_index = applied.index
                 applied.bytes_since_snapshot = 0
                 if not await writer.save_snapshot(compact=not self._connection.access.spec.skip_compaction):
-                    # This makes the next attempt due with the first entry after the pause.
+                    # Make a snapshot due again as soon as an entry is applied after the pause.
                     self._snapshot_index = -options.snapshot_every_entries
                     await asyncio.sleep(_SNAPSHOT_RETRY_S)
 
@@ -367,7 +403,8 @@ class Coordinator:
         if view.last_index < applied_before:
             raise LogRewound
         if self.writer is None:
-            # A follower counts from the leader's last snapshot, so that the next is on time if it takes over.
+            # A follower counts entries and bytes from the leader's last snapshot, so that the next snapshot is on time
+            # if the follower takes over.
             if self.view is not None and view.snapshot != self.view.snapshot:
                 applied.bytes_since_snapshot = 0
             self._snapshot_index = view.snapshot.meta.index
@@ -376,7 +413,11 @@ class Coordinator:
         return view
 
     def _release_readers(self, count: int) -> None:
-        """Resolves the first read barriers, which were requested before the last view was read."""
+        """Resolves the oldest `count` read barriers with the applied index.
+
+        The caller passes the number of barriers that were pending before it read its last view, because later barriers
+        need a newer view.
+        """
         for reader in self._readers[:count]:
             if not reader.done():
                 reader.set_result(self._local.applied.index)
@@ -403,7 +444,11 @@ class Coordinator:
 
 
 async def run_together(*coroutines: Coroutine[Any, Any, Any]) -> Any:
-    """Runs coroutines until one ends, stops the others, and returns its result or raises its exception."""
+    """Runs coroutines concurrently until the first one ends, and then cancels the rest.
+
+    Returns the result of that first coroutine, or raises its exception. A `FatalError` from any of the coroutines takes
+    precedence.
+    """
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

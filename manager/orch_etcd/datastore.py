@@ -46,19 +46,21 @@ from orch_support import loggers
 
 _log = loggers.get("etcd")
 _READ_TIMEOUT_S = 10.0
-#: How long a stopping datastore waits for etcd to end its lease.
+#: How long a stopping datastore waits for etcd to revoke its lease.
 _STOP_S = 1.0
 
 
 class EtcdDatastore:
-    """A `Datastore` on etcd. It must be used from a single event loop.
+    """A `Datastore` that keeps the log in etcd and elects the leader there.
+
+    It must be used from a single event loop.
 
     Args:
         directory: The state directory, set up by `directory.write_directory`.
         state_machine: Receives the committed entries.
         options: Limits and intervals.
         observer: Receives metrics.
-        unlock_key: Decrypts the key file.
+        unlock_key: Decrypts the key file, if autolock is on.
     """
 
     quorum = EtcdQuorum()
@@ -87,16 +89,19 @@ class EtcdDatastore:
 
     @property
     def access(self) -> DatastoreAccess:
-        """What another manager needs to use the same state. Only valid once the state has been read."""
+        """The etcd settings, state ID and encryption key that another manager needs to join this cluster.
+
+        Only valid once the state has been read.
+        """
         return self._connection.access
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Reads the state, and becomes the leader if there is none.
+        """Starts the datastore: loads the state from etcd, and becomes the leader if there is none.
 
         If etcd cannot be used, the datastore starts without the state, reports the cause in its status and keeps
-        trying.
+        retrying.
         """
         if self._task is not None or self._stopping.is_set():
             raise DatastoreStopped("a datastore can only be started once")
@@ -110,7 +115,10 @@ class EtcdDatastore:
         )
 
     async def stop(self) -> None:
-        """Finishes the current write and gives up the lease, so that another manager leads at once."""
+        """Stops the datastore, after giving the write in progress a moment to finish.
+
+        This manager's lease is revoked, so that another manager can take over as the leader at once.
+        """
         self._stopping.set()
         if self._task is None:
             self._feed.close()
@@ -155,7 +163,10 @@ class EtcdDatastore:
     # ---- writing and reading ---------------------------------------------------------------------
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """Proposes an entry and waits until it is applied. Raises as `Datastore.propose` does."""
+        """Proposes an entry and waits until it is stored in etcd and applied locally.
+
+        Raises the errors that `Datastore.propose` lists.
+        """
         proposal = Proposal(data, asyncio.get_running_loop().create_future(), timeout_s)
         try:
             applied = await self._submit(proposal)
@@ -222,7 +233,7 @@ class EtcdDatastore:
             last_snapshot_index=view.snapshot.meta.index if view is not None else 0,
             waiting_proposals=len(self._local.proposals),
             members=membership.members,
-            # A manager registers only after it has read the state.
+            # A manager lists itself as alive only after it has read the state, so being alive implies having caught up.
             peers=tuple(
                 PeerProgress(
                     each.raft_id, match_index=0, reachable=each.raft_id in alive, caught_up=each.raft_id in alive
@@ -284,7 +295,8 @@ class EtcdDatastore:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                # Closing the connections would cancel the caller, if it were still waiting for etcd.
+                # Stop waiting when the datastore stops. Otherwise, closing the connections would cancel the caller's
+                # task while it waits for etcd.
                 await run_together(transfer(), self._stopping.wait())
         if coordinator.leadership.leader_id == to_raft_id:
             return

@@ -1,9 +1,11 @@
-"""The state directory of a manager whose state is in etcd.
+"""Reads and writes the local state directory of a manager whose cluster state is in etcd.
 
-lock            held by the process that uses the directory
-datastore.json  the endpoints, prefix and TLS files; an operator may edit it
-data.key        the data encryption key; mode 0600; encrypted if autolock is on
-member.json     the Raft ID, the ID of the state, and the highest term that the manager has seen
+The directory contains these files:
+
+- `lock` is locked by the process that uses the directory.
+- `datastore.json` holds the settings: the endpoints, the prefix and the TLS files. An operator may edit it.
+- `data.key` holds the data encryption key. It has mode 0600, and is encrypted if autolock is on.
+- `member.json` holds the Raft ID, the ID of the state in etcd, and the highest term that the manager has seen.
 """
 
 import json
@@ -34,11 +36,11 @@ _MEMBER = "member.json"
 
 @dataclass(frozen=True, slots=True)
 class EtcdMemberFile:
-    """The contents of member.json."""
+    """The contents of member.json, which identifies this manager and the state in etcd that it belongs to."""
 
     raft_id: int
     state_id: str
-    #: A lower term in etcd shows that etcd was restored from a backup.
+    #: The highest term that this manager has seen. A lower term in etcd shows that etcd was restored from a backup.
     term: int = 0
 
 
@@ -48,7 +50,9 @@ def is_initialised(directory: Path) -> bool:
 
 
 def write_directory(directory: Path, access: DatastoreAccess, raft_id: int, unlock_key: bytes | None = None) -> None:
-    """Prepares the directory of a new manager. An interrupted attempt can be repeated.
+    """Creates the state directory of a new manager, with its etcd settings, key file and member file.
+
+    An interrupted attempt can be repeated.
 
     Raises:
         DurabilityLost: A disk operation failed.
@@ -63,12 +67,18 @@ def write_directory(directory: Path, access: DatastoreAccess, raft_id: int, unlo
 
 
 def write_spec(directory: Path, spec: DatastoreSpec) -> None:
-    """Replaces the settings. A running datastore follows within seconds. Raises OSError on failure."""
+    """Writes the etcd settings to datastore.json. Raises OSError on failure.
+
+    A running datastore picks up the new endpoints and TLS files within seconds.
+    """
     write_file(directory / _SPEC, json_format.MessageToJson(spec, preserving_proto_field_name=True).encode() + b"\n")
 
 
 def write_key(directory: Path, access: DatastoreAccess, unlock_key: bytes | None) -> None:
-    """Writes the data encryption key, itself encrypted if there is an unlock key. Raises OSError on failure."""
+    """Writes the data encryption key to data.key, encrypting the file if an unlock key is given.
+
+    Raises OSError on failure.
+    """
     write_key_file(OsFiles(), directory / _KEY, Keyring.parse(access.encryption_key, directory / _KEY), unlock_key)
 
 
@@ -91,7 +101,7 @@ def read_member(directory: Path) -> EtcdMemberFile:
 
 
 def read_spec(directory: Path) -> DatastoreSpec:
-    """Reads the settings.
+    """Reads and validates the etcd settings in datastore.json.
 
     Raises:
         ExternalDatastoreError: The file is unreadable or not valid.
@@ -104,11 +114,11 @@ def read_spec(directory: Path) -> DatastoreSpec:
 
 
 def read_access(directory: Path, unlock_key: bytes | None = None) -> DatastoreAccess:
-    """Reads the settings and the encryption key.
+    """Reads what is needed to use the state in etcd: the settings, the state's ID and the encryption key.
 
     Raises:
         StateLocked: The key file is encrypted, and the unlock key is missing or wrong.
-        MemberFileCorrupt: See `read_member`.
+        MemberFileCorrupt: member.json is unreadable or malformed.
         ExternalDatastoreError: The settings or the key file cannot be used.
     """
     try:

@@ -1,4 +1,4 @@
-"""Connections to etcd's members, and explanations of why they fail."""
+"""Loads the TLS files for etcd, opens gRPC channels to its endpoints, and diagnoses failed calls."""
 
 import asyncio
 import http.client
@@ -28,10 +28,10 @@ _OPTIONS = [
         if option[0] not in ("grpc.default_authority", "grpc.max_reconnect_backoff_ms")
     ),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # The library would otherwise share a connection between the channels from before and after a change of files.
+    # Without this, gRPC would let a new channel reuse the connection of a channel from before the files changed.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
-    # A name may have an address for each member, and the first may be the sick one.
+    # Shuffle the addresses, because a host name may resolve to every member, and the first member may be unhealthy.
     ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'),
 ]
 _HTTP_TIMEOUT_S = 1.0
@@ -39,9 +39,9 @@ _FILE_BYTES = 1 << 20
 _CERTIFICATE = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]+-----END [A-Z0-9 ]*CERTIFICATE-----")
 _METRICS_BYTES = 4 << 20
 _QUOTA_METRIC = b"etcd_server_quota_backend_bytes "
-#: How gRPC reports that TCP failed, and that the TLS handshake timed out.
+#: The texts with which gRPC reports a failed TCP connection and a TLS handshake that timed out.
 _NO_CONNECTION = ("Failed to connect to remote host", "FD Shutdown")
-#: How etcd reports a timeout that it has noticed before the client.
+#: The texts with which etcd reports a timeout that it detected before the client did.
 _TIMED_OUT = ("context deadline exceeded", "request timed out")
 CHECK_ETCD = "check etcd with `etcdctl endpoint health`"
 STRAY = "belongs to another etcd cluster than the other endpoints"
@@ -57,18 +57,21 @@ class StrayAnswer(grpc.aio.AioRpcError):
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """The contents of the TLS files, in PEM. Each is empty if the file is not set."""
+    """The CA certificate, client certificate and client key for etcd, as read from their PEM files.
+
+    Each of the three is empty if it is not configured.
+    """
 
     ca: bytes
     certificate: bytes
     key: bytes = field(repr=False)
     expiry_unix_ms: int
-    #: The same for Python's TLS library, whose errors are more precise than gRPC's.
+    #: The same certificates and key as a context for Python's TLS library, whose errors are more precise than gRPC's.
     context: ssl.SSLContext = field(compare=False)
 
 
 def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
-    """Reads the TLS files.
+    """Reads and validates the CA certificate, client certificate and client key that the settings name.
 
     Raises:
         ExternalDatastoreError: A file is missing or malformed, or the key does not belong to the certificate.
@@ -76,7 +79,7 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     # A joining manager receives the CA in `ca_pem`, and need not have the file.
     has_ca_file = spec.ca_file and (not spec.ca_pem or os.path.exists(spec.ca_file))  # noqa: PTH110  # never raises
     ca = _read(spec.ca_file, "CA certificate") if has_ca_file else spec.ca_pem.encode()
-    ca = re.sub(rb"[^\0-\x7f]", b"?", ca)  # Python refuses such characters even in the comments of a bundle
+    ca = re.sub(rb"[^\0-\x7f]", b"?", ca)  # Python rejects non-ASCII characters even in the comments of a CA bundle.
     certificate = _read(spec.cert_file, "client certificate")
     key = _read(spec.key_file, "client key")
     try:
@@ -84,9 +87,10 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
     except ssl.SSLError:
         reason = f"{spec.ca_file} is not a certificate in PEM format"
         raise ExternalDatastoreError(reason, "use the certificate of the CA that signed etcd's") from None
-    ca = b"".join(block + b"\n" for block in _CERTIFICATE.findall(ca))  # The file may also hold a key.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in gRPC
-    context.minimum_version = ssl.TLSVersion.TLSv1_3  # see orch_rpc
+    # Keep only the certificates, because the file may also hold a private key.
+    ca = b"".join(block + b"\n" for block in _CERTIFICATE.findall(ca))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # gRPC does not verify strictly either.
+    context.minimum_version = ssl.TLSVersion.TLSv1_3  # The same minimum as gRPC's; see orch_rpc.
     expiry_unix_ms = 0
     if certificate:
         reason = f"{spec.cert_file} and {spec.key_file} are not a certificate and its key"
@@ -96,7 +100,8 @@ def read_tls_files(spec: DatastoreSpec) -> TlsFiles:
             expiry_unix_ms = int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp() * 1000)
         except (OSError, ValueError):
             raise mismatch from None
-        # That check has read the files again, and a renewal may have replaced one in between.
+        # `load_cert_chain` read the files again, and a certificate renewal may have replaced one of them since our
+        # first read.
         if (certificate, key) != (_read(spec.cert_file, "client certificate"), _read(spec.key_file, "client key")):
             raise mismatch
     return TlsFiles(ca, certificate, key, expiry_unix_ms, context)
@@ -107,7 +112,7 @@ def _read(path: str, what: str) -> bytes:
         return b""
     advice = "put the file there, on this manager's host"
     try:
-        if not 0 < Path(path).stat().st_size < _FILE_BYTES:  # pipes and devices have no size
+        if not 0 < Path(path).stat().st_size < _FILE_BYTES:  # This also rejects pipes and devices, whose size is 0.
             raise ExternalDatastoreError(f"the {what} for etcd, {path}, is empty or too large", advice)
         return Path(path).read_bytes()
     except OSError as error:
@@ -117,7 +122,7 @@ def _read(path: str, what: str) -> bytes:
 
 
 class EtcdEndpoint:
-    """One client URL of etcd. The caller must close `channel`."""
+    """One client URL of etcd, and the gRPC channel to it. The caller must close `channel`."""
 
     def __init__(self, url: str, tls_files: TlsFiles) -> None:
         self.url = url
@@ -126,7 +131,10 @@ class EtcdEndpoint:
         self.connect()
 
     def connect(self) -> None:
-        """Creates a new channel, which looks up the host name again. The caller must close the previous one."""
+        """Sets `channel` to a new gRPC channel, which resolves the host name again.
+
+        The caller must close the previous channel.
+        """
         self.connected_s = asyncio.get_running_loop().time()
         tls_files = self._tls_files
         target = f"dns:///{self._parts.netloc}"
@@ -139,7 +147,10 @@ class EtcdEndpoint:
             self.channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
 
     def quota_bytes(self) -> int:
-        """Returns etcd's quota, which only its metrics reveal, or 0 if they are not served. Blocks."""
+        """Returns the storage quota of this etcd member, or 0 if the member does not report it.
+
+        etcd only exposes the quota in its metrics, so this makes a blocking HTTP request for them.
+        """
         try:
             lines = self._get("/metrics").splitlines()
             quota = next((float(line[len(_QUOTA_METRIC) :]) for line in lines if line.startswith(_QUOTA_METRIC)), 0)
@@ -148,11 +159,15 @@ class EtcdEndpoint:
         return int(quota) if 0 < quota < 1 << 63 else 0
 
     def explain(self, failure: grpc.aio.AioRpcError) -> ExternalDatastoreError:  # noqa: PLR0911  # one for each cause
-        """Returns why a call failed. It connects again, because gRPC reports most causes alike. Blocks."""
+        """Diagnoses a failed call to this endpoint, and returns an error with the cause and advice.
+
+        gRPC reports most causes in the same way, so this may make a blocking HTTP request to the endpoint to get a more
+        precise error.
+        """
         details = failure.details() or ""
         if isinstance(failure, StrayAnswer):
             return ExternalDatastoreError(STRAY, STRAY_ADVICE)
-        # These texts come from etcd and gRPC, whose status codes do not tell the causes apart.
+        # Match on the messages of etcd and gRPC, because their status codes do not distinguish these causes.
         if "no leader" in details:
             return NoQuorum("has no quorum", "start or reconnect more than half of etcd's members")
         if "for learner" in details:
@@ -200,7 +215,7 @@ class EtcdEndpoint:
         )
         with closing(connection):
             connection.request("GET", path)
-            # The socket's timeout starts again with each byte.
+            # Limit the total time, because the socket's timeout restarts with each byte received.
             limit = threading.Timer(2 * _HTTP_TIMEOUT_S, _interrupt, [connection.sock])
             limit.start()
             try:
@@ -211,4 +226,5 @@ class EtcdEndpoint:
 
 def _interrupt(connection: socket.socket) -> None:
     with suppress(OSError):
-        socket.socket.shutdown(connection, socket.SHUT_RDWR)  # not that of TLS, which the reading thread uses
+        # Bypass the TLS socket's own `shutdown`, because the reading thread is still using the TLS state.
+        socket.socket.shutdown(connection, socket.SHUT_RDWR)

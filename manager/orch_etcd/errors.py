@@ -1,10 +1,10 @@
-"""The errors that only this datastore raises."""
+"""The errors that are specific to the etcd datastore."""
 
 from orch_consensus.errors import DatastoreFull, ExternalDatastoreError, FatalError
 
 
 class QuotaExceeded(DatastoreFull):
-    """etcd reported that it is full. It may have applied the request all the same."""
+    """etcd reported that it is out of space. It may nevertheless have applied the request."""
 
     def __init__(self, *, was_repeated: bool = False) -> None:
         super().__init__(
@@ -12,7 +12,7 @@ class QuotaExceeded(DatastoreFull):
             "run `etcdctl defrag --cluster` and then `etcdctl alarm disarm`. If that frees too little, compact etcd's "
             "history or raise its --quota-backend-bytes first",
         )
-        #: Whether an earlier attempt is unanswered, and may still take effect.
+        #: Whether this was a retry. If so, an earlier attempt went unanswered and may still take effect.
         self.was_repeated = was_repeated
 
 
@@ -21,11 +21,14 @@ class Obsolete(ExternalDatastoreError):
 
 
 class NoQuorum(ExternalDatastoreError):
-    """A member of etcd answers, but has no quorum or is too slow to reach it."""
+    """An etcd member is reachable, but has no quorum or is too slow to complete the request."""
 
 
 class LogRewound(FatalError):
-    """etcd no longer has entries that this manager has applied."""
+    """etcd no longer has entries that this manager has applied, as after a restore of etcd from a backup.
+
+    The process must exit, and loads etcd's state when it restarts.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -35,4 +38,4 @@ class LogRewound(FatalError):
 
 
 class LeadershipLost(Exception):
-    """This manager's term as the leader is over."""
+    """This manager is no longer the leader. The coordinator catches this and returns to following."""

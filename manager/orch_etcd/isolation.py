@@ -1,6 +1,7 @@
-"""Notices that the leader reaches etcd, but not the other managers.
+"""Detects a network partition in which the leader can reach etcd, but not the other managers.
 
-Such a leader would keep its lease. The others could serve no request, and it would move all tasks to its own side.
+Such a leader would keep its lease and stay the leader. The other managers could not serve any request, and the leader
+would move all tasks to the nodes on its own side of the partition.
 """
 
 import asyncio
@@ -11,23 +12,27 @@ from orch_consensus.datastore import Member
 from orch_consensus.quorum import majority
 from orch_rpc.addresses import parse_address
 
-#: Together, these outlast the lease of a manager that is down, and end before a node's heartbeat times out.
+#: These three values set how long detection takes. That must be longer than the lease of a manager that is down, and
+#: shorter than the heartbeat timeout of a node.
 _INTERVAL_S = 1.0
 _CONNECT_TIMEOUT_S = 1.0
 _ROUNDS = 3
 
 
 async def wait_for_isolation(followers: Callable[[], Sequence[Member]]) -> Member:
-    """Waits until this manager is cut off from a majority of the running voters, and returns one of them.
+    """Waits until this manager has been cut off from a majority of the running voters for several checks.
 
     Args:
-        followers: Returns the other voters that hold a lease.
+        followers: Returns the other voters that hold a lease in etcd.
+
+    Returns:
+        One of the unreachable voters, to which the caller can transfer the leadership.
     """
     rounds = 0
     while True:
         await asyncio.sleep(_INTERVAL_S)
         others = followers()
-        if len(others) < 2:  # nothing tells which of two managers is cut off
+        if len(others) < 2:  # With only two managers, there is no way to tell which of them is cut off.
             rounds = 0
             continue
         results = await asyncio.gather(*(_is_silent(other.address) for other in others))
@@ -41,7 +46,11 @@ async def wait_for_isolation(followers: Callable[[], Sequence[Member]]) -> Membe
 
 
 async def _is_silent(address: str) -> bool:
-    """Returns whether a host neither accepts nor refuses a connection. Its kernel answers however busy it is."""
+    """Returns whether a TCP connection to the address times out or finds no route to the host.
+
+    A refused connection counts as an answer. The host's kernel accepts or refuses connections however busy the manager
+    is, so silence means that the host is unreachable.
+    """
     if not address:
         return False
     location = parse_address(address)

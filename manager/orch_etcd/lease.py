@@ -1,4 +1,4 @@
-"""A manager's lease, which shows the others that it is running."""
+"""Keeps a manager's etcd lease alive, which shows the other managers that it is running."""
 
 import asyncio
 import contextlib
@@ -11,19 +11,20 @@ _RENEWALS_PER_TTL = 6
 
 
 class Lease:
-    """A lease that is renewed until it expires or is revoked, and can then be granted again."""
+    """This manager's lease in etcd. After it has expired or been revoked, `grant` obtains a new lease."""
 
     def __init__(self, client: EtcdClient, ttl_s: int) -> None:
         self._client = client
         self._ttl_s = ttl_s
-        #: 0 while there is no lease.
+        #: The lease's ID in etcd, or 0 while there is no lease.
         self.id = 0
-        #: Counted from before the request, so it comes no later than the expiry in etcd.
+        #: When the lease expires, on the event loop's clock. It is counted from before the request was sent, so it is
+        #: never later than the expiry in etcd.
         self._valid_until_s = 0.0
 
     @property
     def remaining_s(self) -> float:
-        """How long the lease is certain to last."""
+        """How much longer the lease is certain to be valid, or 0 if there is none or it may have expired."""
         return max(0.0, self._valid_until_s - asyncio.get_running_loop().time()) if self.id else 0.0
 
     async def grant(self) -> None:
@@ -34,15 +35,21 @@ class Lease:
         self._valid_until_s = asked_s + granted.ttl_s
 
     async def revoke(self) -> None:
-        """Ends the lease, so that nobody has to wait for it. Raises `ExternalDatastoreError` on failure."""
+        """Revokes the lease, so that the other managers need not wait for it to expire.
+
+        Raises `ExternalDatastoreError` on failure.
+        """
         lease_id, self.id = self.id, 0
         if lease_id:
             await self._client.revoke_lease(lease_id)
 
     async def keep_alive(self, is_healthy: Callable[[], bool], on_change: Callable[[], None]) -> None:
-        """Renews the lease until cancelled, and reports when it has expired or is valid again.
+        """Renews the lease periodically until cancelled.
 
-        An unhealthy manager lets it expire, because it may hold the leader's key without being able to lead.
+        Args:
+            is_healthy: Returns whether this manager can use the state in etcd. While it cannot, the lease is not
+                renewed, because the manager may hold the leader's key without being able to lead.
+            on_change: Called when a renewal finds that the lease has expired, or makes a lapsed lease valid again.
         """
         while True:
             await asyncio.sleep(self._ttl_s / _RENEWALS_PER_TTL)
@@ -50,9 +57,10 @@ class Lease:
             if not lease_id or not is_healthy():
                 continue
             asked_s = asyncio.get_running_loop().time()
-            with contextlib.suppress(ExternalDatastoreError):  # the datastore's own reads find and report the cause
+            # Ignored here, because the coordinator's own reads detect and report the cause.
+            with contextlib.suppress(ExternalDatastoreError):
                 ttl_s = await self._client.renew_lease(lease_id)
-                if self.id == lease_id:  # it may have been revoked during the call
+                if self.id == lease_id:  # The lease may have been revoked during the call.
                     was_valid = bool(self.remaining_s)
                     self.id = lease_id if ttl_s else 0
                     self._valid_until_s = asked_s + ttl_s

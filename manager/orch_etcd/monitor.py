@@ -15,7 +15,7 @@ from orch_etcd.keyspace import Keyspace
 from orch_proto import etcd_pb2 as etcd
 from orch_proto.etcd_pb2_grpc import ClusterStub, KVStub, MaintenanceStub
 
-#: How long a quota is believed. Reading it means downloading all of a member's metrics.
+#: How long a member's quota is cached. Reading the quota means downloading all of the member's metrics.
 _QUOTA_S = 60.0
 _VERSION_CHARACTERS = 40
 _SPLIT = "accepts writes without the other members, as after `etcd --force-new-cluster`"
@@ -23,7 +23,7 @@ _SPLIT_ADVICE = "stop either that member or all the others now; the writes on th
 
 
 class Monitor:
-    """The latest measurements of each endpoint."""
+    """Checks the health of each etcd endpoint, and keeps the latest results in `status`."""
 
     def __init__(self, client: EtcdClient) -> None:
         self._client = client
@@ -32,14 +32,14 @@ class Monitor:
 
     @property
     def quota_bytes(self) -> int:
-        """The lowest quota of any member, or 0 if none is known."""
+        """The lowest storage quota of any etcd member, or 0 if no quota is known."""
         return min((each.quota_bytes for each in self.status.endpoints if each.quota_bytes), default=0)
 
     async def measure(self, keys: Keyspace) -> None:
-        """Asks all endpoints at once and updates `status`."""
+        """Checks the health of all endpoints concurrently, and stores the results in `status`."""
         client = self._client
         quotas = {each.url: each.quota_bytes for each in self.status.endpoints if not each.problem}
-        # An operator may be raising the quota of a full etcd.
+        # Bypass the cache of quotas while etcd is full, because an operator may be raising the quota.
         if self.status.is_full or time.monotonic() > self._measured_quota_s + _QUOTA_S:
             self._measured_quota_s = time.monotonic()
             quotas = {}
@@ -56,9 +56,11 @@ class Monitor:
 
 
 def _check_membership(report: ExternalDatastoreStatus, reports: Sequence[ExternalDatastoreStatus]) -> EndpointStatus:
-    """Returns an endpoint's status, with a problem if it knows of fewer voters than have answered with a quorum.
+    """Returns the status of the endpoint in `report`, marked with a problem if etcd has a split brain.
 
-    It is only reported, because the administrator may have meant it to replace the others.
+    The sign of a split brain is that this endpoint lists fewer voters than the number of members in `reports` that
+    answered with a quorum. The problem is only reported, because the administrator may have intended that member to
+    replace the other members.
     """
     answering = {each.endpoints[0].member_id for each in reports if each.voters}
     if 0 < report.voters < len(answering):
@@ -67,14 +69,17 @@ def _check_membership(report: ExternalDatastoreStatus, reports: Sequence[Externa
 
 
 def _without_subject(reason: str) -> str:
-    """Shortens a reason, for display only: it is shown after the endpoint's address."""
+    """Strips the leading "etcd " from an error's reason, which is displayed after the endpoint's address."""
     return reason.removeprefix("etcd ")
 
 
 async def _measure(
     client: EtcdClient, endpoint: EtcdEndpoint, keys: Keyspace, quota_bytes: int | None
 ) -> ExternalDatastoreStatus:
-    """Returns what one endpoint knows. Its quota is read if none is given."""
+    """Checks the health of one etcd endpoint, and returns a status that lists only that endpoint.
+
+    `quota_bytes` is the endpoint's cached quota. If it is None, the quota is read from the endpoint's metrics.
+    """
     channel = endpoint.channel
     started_s = time.monotonic()
     try:

@@ -1,4 +1,7 @@
-"""Creates, checks and erases a cluster's state in etcd. All coroutines raise `ExternalDatastoreError`."""
+"""Creates, checks and erases a cluster's state in etcd.
+
+All coroutines raise `ExternalDatastoreError` on failure.
+"""
 
 import asyncio
 import io
@@ -25,7 +28,9 @@ _POLL_S = 0.2
 
 
 def new_access(spec: DatastoreSpec) -> DatastoreAccess:
-    """Returns a new state ID and encryption key for checked settings.
+    """Returns the access data for a new state in etcd, with a random state ID and a new encryption key.
+
+    The settings in `spec` must already be validated. The result includes them, with the contents of the CA file.
 
     Raises:
         ExternalDatastoreError: The TLS files cannot be used.
@@ -46,9 +51,10 @@ async def _connected(access: DatastoreAccess) -> AsyncIterator[SharedState]:
 
 
 async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
-    """Checks that all endpoints answer, and returns the ID of the state under the prefix, or "" if there is none.
+    """Checks that all etcd endpoints answer, and returns the ID of the state stored under the prefix.
 
-    A state whose log ends before `index` does not count. It is a copy, for example in a restored etcd.
+    Returns "" if there is no state. It also returns "" if the state's log ends before `index`, because such a state is
+    an outdated copy, for example in an etcd that was restored from a backup.
     """
     async with _connected(new_access(spec)) as state:
         await state.client.check_endpoints(state.keys.state)
@@ -60,7 +66,7 @@ async def check_spec(spec: DatastoreSpec, *, index: int = 0) -> str:
 
 
 def _number(item: KeyValue) -> int:
-    """Returns the index or term that a value starts with."""
+    """Returns the index or term at the start of a signed value, without verifying the signature."""
     if (digits := re.match(rb"\d{1,20}", item.value)) is None:
         raise damaged(item.key)
     return int(digits[0])
@@ -76,17 +82,18 @@ async def create_state(
     cluster_id: str = "",
     overwrite: bool = False,
 ) -> None:
-    """Creates a state atomically.
+    """Writes the initial state of a cluster to etcd, and activates it in one transaction.
 
     Args:
         access: The result of `new_access`.
         membership: The first managers.
-        write_state: Writes the initial contents, like `StateMachine.snapshot`. A new cluster has none.
-        index: The index of those contents. The log continues from it.
-        term: The initial term. The first leader has a higher one.
-        cluster_id: The cluster that the contents belong to.
-        overwrite: Whether to replace another state whose managers have stopped. What an interrupted attempt of the
-            same cluster has left is replaced anyway, unless it is newer.
+        write_state: Writes the store's initial contents, as the function from `StateMachine.snapshot` does. None for a
+            new cluster, which starts empty.
+        index: The log index of the initial contents. The log continues from there.
+        term: The initial term. The first leader gets a higher term.
+        cluster_id: The ID of the cluster that the contents belong to.
+        overwrite: Whether to replace another state under the prefix, provided that its managers have stopped. A state
+            left by an interrupted attempt of the same cluster is always replaced, unless it is newer than `index`.
     """
     stream = io.BytesIO()
     if write_state is not None:
@@ -108,7 +115,8 @@ async def create_state(
                 *state.switch_to(manifest),
             ],
         )
-        # The result of the transaction proves nothing: a repeated attempt fails if the first has succeeded.
+        # Read the key back, because the transaction's result is unreliable: a retry fails if the first attempt
+        # succeeded.
         if [item.value for item in (await state.client.get(keys.state)).kvs] != [description]:
             await state.discard_parts(manifest)
             raise ExternalDatastoreError(
@@ -117,17 +125,25 @@ async def create_state(
 
 
 async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, overwrite: bool) -> int:
-    """Checks that the prefix may be used, and returns the revision of its term, or 0 if it has none."""
+    """Raises `ExternalDatastoreError` unless a new state may be created under the prefix.
+
+    An existing state may be replaced if `overwrite` is set or it is left over from an interrupted attempt, but only
+    once its managers' leases have expired. This waits a few seconds for that.
+
+    Returns:
+        The etcd revision at which the term key was last written, or 0 if that key does not exist.
+    """
     keys = state.keys
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + 1.5 * defaults.ETCD_LEASE_MS / 1000  # a manager that was killed still has its lease
+    # A manager that was just killed still holds its lease, so wait for the lease to expire.
+    until_s = loop.time() + 1.5 * defaults.ETCD_LEASE_MS / 1000
     while True:
         found = {item.key: item for item in (await state.client.get(keys.meta, end_of(keys.meta))).kvs}
         term_revision = found[keys.term].mod_revision if keys.term in found else 0
         if keys.state not in found:
             return term_revision
         is_leftover = (
-            term_revision == found[keys.state].mod_revision  # it has never had a leader
+            term_revision == found[keys.state].mod_revision  # The state has never had a leader.
             and describe(found[keys.state])["cluster"] in ("", cluster_id)
             and (keys.written not in found or _number(found[keys.written]) <= index)
         )
@@ -145,11 +161,13 @@ async def _check_vacant(state: SharedState, cluster_id: str, index: int, *, over
 
 
 async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
-    """Deletes a state, unless it is already gone or another one has replaced it.
+    """Deletes a cluster's state from etcd, unless it is already gone or another state has replaced it.
 
     Args:
-        access: The state. Its encryption key is not used, and it may have had no election after `known_term`.
-        last_member: The Raft ID of the caller, if it belongs to the state. No other manager may be running.
+        access: Identifies the state. Its encryption key is not used. If its `known_term` is set, the deletion is
+            refused if there has been an election after that term.
+        last_member: The Raft ID of the caller, if it is a manager of this state. The deletion is refused if any other
+            manager is running.
     """
     async with _connected(access) as state:
         keys = state.keys
@@ -165,5 +183,6 @@ async def erase_state(access: DatastoreAccess, *, last_member: int = 0) -> None:
         try:
             is_same_state = is_unchanged(keys.state, found[keys.state].mod_revision)
             await state.client.transact([is_same_state], [delete(keys.root, end_of(keys.root))])
-        except DatastoreFull:  # so no other state can be created either
+        except DatastoreFull:
+            # An unconditional delete is safe here, because no other state can be created in a full etcd either.
             await state.client.delete(keys.root, end_of(keys.root))

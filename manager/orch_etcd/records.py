@@ -1,4 +1,7 @@
-"""The encoding of the log and of the description of a snapshot. It stores the names of enum members."""
+"""Encodes log records, snapshot manifests and membership changes for storage in etcd.
+
+Membership actions and suffrages are stored by the names of their enum members, so those names must not change.
+"""
 
 import json
 import struct
@@ -10,22 +13,22 @@ from orch_consensus.datastore import Member, MembershipAction, MembershipChange,
 from orch_consensus.entries import Entry, EntryKind
 from orch_consensus.membership import Membership, SnapshotMeta
 
-#: The term of the entries, and that of the entry before them.
+#: The header of a record: the term of its entries, and the term of the entry before them.
 _RECORD = struct.Struct(">QQ")
-#: The kind and the length of an entry.
+#: The header of an entry: its kind, and the length of its data.
 _ENTRY = struct.Struct(">BI")
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Consecutive entries of one term, which are stored in one key."""
+    """A batch of consecutive log entries from one term, which is stored under a single etcd key."""
 
     entries: Sequence[Entry]
-    #: The term of the entry before them. It reveals a log that was rewritten (Raft paper, section 5.3).
+    #: The term of the entry before this record. A mismatch shows that the log was rewritten (Raft paper, section 5.3).
     previous_term: int
 
     def to_bytes(self) -> bytes:
-        """Encodes the record. The index of its first entry is part of the key."""
+        """Encodes the record. The entries' indexes are left out, because the etcd key holds the first index."""
         chunks = [_RECORD.pack(self.entries[0].term, self.previous_term)]
         for entry in self.entries:
             chunks += (_ENTRY.pack(entry.kind, len(entry.data)), entry.data)
@@ -47,10 +50,10 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotManifest:
-    """Describes a snapshot, whose data is stored in parts."""
+    """The description of a snapshot in etcd, whose data is split into parts under separate keys."""
 
     meta: SnapshotMeta
-    #: A random name that tells its parts from those of an interrupted attempt.
+    #: A random name in the keys of the parts, which distinguishes them from the parts of an interrupted attempt.
     name: str
     #: The number of parts. A new cluster's snapshot has none.
     parts: int

@@ -1,4 +1,4 @@
-"""The reads and transactions through which the managers share a log and elect a leader."""
+"""The etcd reads and transactions through which the managers share a log and elect a leader."""
 
 import contextlib
 import json
@@ -17,16 +17,16 @@ from orch_proto import defaults
 from orch_proto import etcd_pb2 as etcd
 
 FORMAT = 1
-#: Records per read. A full page stays below the size limit of a response.
+#: How many records one read fetches. A full page stays below the size limit of a response.
 _PAGE_RECORDS = 64
-#: More meta keys than this are somebody else's.
+#: The most meta keys that are read. orch never writes this many, so reaching the limit is reported as damage.
 _META_KEYS = 4096
 _PART_BYTES = defaults.MIB
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The holder of the leader's key."""
+    """The manager that the leader's key in etcd names, with its term and the lease of that key."""
 
     raft_id: int
     term: int
@@ -34,21 +34,25 @@ class Leader:
 
     @property
     def fence(self) -> bytes:
-        """The value of the key."""
+        """The fencing token: the value of the leader's key, on which the leader's writes are conditional."""
         return b"%d %d" % (self.raft_id, self.term)
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The meta keys at one revision of etcd. Revisions count everybody's writes, and are unrelated to indexes."""
+    """One consistent read of the meta keys in etcd: the term, leader, live managers, snapshot and log end.
+
+    The fields named `revision` are etcd revisions. They count the writes of all of etcd's clients, and are unrelated to
+    log indexes.
+    """
 
     revision: int
     term: int
     term_revision: int
     leader: Leader | None
-    #: The lease of each running manager, by its Raft ID.
+    #: The lease ID of each running manager, by its Raft ID.
     alive: Mapping[int, int]
-    #: The followers that suspect that the leader's process has ended, and have had no answer.
+    #: The Raft IDs of the followers that suspect that the leader's process has exited, and whose probes are unanswered.
     prober_ids: frozenset[int]
     snapshot: SnapshotManifest
     snapshot_revision: int
@@ -57,14 +61,20 @@ class View:
 
 
 class SharedState:
-    """One cluster's state in etcd. All methods raise `ExternalDatastoreError`."""
+    """The operations on one cluster's state in etcd: elections, the log and snapshots.
+
+    All methods that call etcd raise `ExternalDatastoreError` on failure.
+    """
 
     def __init__(self, client: EtcdClient, keys: Keyspace) -> None:
         self.client = client
         self.keys = keys
 
     async def view(self) -> View:
-        """Reads the meta keys, and checks that they belong to this cluster and that the encryption key fits."""
+        """Reads the meta keys from etcd in one linearizable read, and returns them as a `View`.
+
+        It also checks that the keys belong to this cluster, and that this manager's encryption key decrypts them.
+        """
         keys = self.keys
         response = await self.client.get(keys.meta, end_of(keys.meta), limit=_META_KEYS)
         found = {item.key: item for item in response.kvs}
@@ -84,7 +94,8 @@ class SharedState:
             snapshot = SnapshotManifest.from_bytes(keys.decrypt(keys.manifest, found[keys.manifest].value))
             (term,) = keys.verify(found[keys.term])
             last_index, last_term = keys.verify(found[keys.written])
-            leased = {key: item.lease for key, item in found.items() if item.lease}  # others would never expire
+            # Ignore leader and alive keys that have no lease, because they would never expire.
+            leased = {key: item.lease for key, item in found.items() if item.lease}
             leader = None
             if keys.leader in leased:
                 raft_id, leader_term = map(int, found[keys.leader].value.split())
@@ -107,12 +118,19 @@ class SharedState:
     # ---- elections -------------------------------------------------------------------------------
 
     async def register(self, raft_id: int, lease_id: int) -> None:
-        """Announces that a manager runs and has the state, for as long as its lease lasts."""
+        """Writes a manager's alive key, which shows that the manager is running and has loaded the state.
+
+        The key disappears when the lease ends. Nothing is written if the lease has already expired.
+        """
         with contextlib.suppress(Obsolete):
             await self.client.transact([], [put(self.keys.alive_key(raft_id), b"", lease_id)])
 
     async def elect(self, view: View, leader: Leader, *conditions: etcd.Compare) -> None:
-        """Installs a leader, unless there has been an election since `view`. This fences off the previous one."""
+        """Writes a new leader and term to etcd, unless there has been an election since `view` was read.
+
+        Any extra `conditions` must hold too. Replacing the leader's key fences the previous leader, whose writes are
+        conditional on that key.
+        """
         keys = self.keys
         with contextlib.suppress(Obsolete):
             await self.client.transact(
@@ -125,21 +143,25 @@ class SharedState:
             )
 
     async def probe(self, leader: Leader, raft_id: int) -> etcd.Compare:
-        """Asks a leader to show that it is running, and returns the condition that it has not done so."""
+        """Writes a follower's probe key, which asks the leader to prove that it is running by deleting it.
+
+        Returns a transaction condition that holds for as long as the leader has not answered the probe.
+        """
         keys = self.keys
         await self.client.transact([has_value(keys.leader, leader.fence)], [put(keys.probe(raft_id), leader.fence)])
         return has_value(keys.probe(raft_id), leader.fence)
 
     async def answer_probes(self) -> None:
-        """Shows that the leader is running."""
+        """Deletes all probe keys, which shows the followers that the leader is still running."""
         await self.client.delete(self.keys.probes, end_of(self.keys.probes))
 
     # ---- the log ---------------------------------------------------------------------------------
 
     async def append(self, leader: Leader, record: Record, ciphertext: bytes) -> bool:
-        """Appends a record if the leader still leads and the log ends just before it.
+        """Appends a record to the log in etcd, if `leader` still leads and the log ends just before the record.
 
-        Returns False otherwise, which includes that an earlier attempt has appended it.
+        Returns whether the record was appended. The result is also False if an earlier, unanswered attempt has already
+        appended it.
         """
         keys = self.keys
         first, last = record.entries[0], record.entries[-1]
@@ -155,7 +177,7 @@ class SharedState:
         )
 
     async def records_from(self, index: int) -> Sequence[etcd.KeyValue]:
-        """Returns the next page of encrypted records."""
+        """Returns one page of the encrypted log records that start at or after this index."""
         keys = self.keys
         return (
             await self.client.get(keys.record(index), end_of(keys.log), limit=_PAGE_RECORDS, attempt_s=BULK_ATTEMPT_S)
@@ -164,7 +186,7 @@ class SharedState:
     # ---- snapshots -------------------------------------------------------------------------------
 
     async def read_snapshot(self, manifest: SnapshotManifest) -> bytes | None:
-        """Returns the data of a snapshot, or None if a part is missing."""
+        """Downloads and decrypts the data of a snapshot. Returns None if one of its parts is missing."""
         parts = []
         for number in range(manifest.parts):
             key = self.keys.part(manifest, number)
@@ -175,7 +197,10 @@ class SharedState:
         return b"".join(parts)
 
     async def write_parts(self, meta: SnapshotMeta, data: bytes) -> SnapshotManifest:
-        """Stores the data of a snapshot. It has no effect until its manifest is written."""
+        """Uploads a snapshot's data to etcd in encrypted parts, and returns the manifest that describes them.
+
+        The snapshot is not used until the manifest is written too.
+        """
         manifest = SnapshotManifest(meta, secrets.token_hex(8), parts=math.ceil(len(data) / _PART_BYTES))
         try:
             for number in range(manifest.parts):
@@ -188,12 +213,15 @@ class SharedState:
         return manifest
 
     async def discard_parts(self, manifest: SnapshotManifest) -> None:
-        """Deletes the data of a snapshot that will never be used. If that fails, a later snapshot deletes it."""
+        """Deletes the parts of a snapshot that will never be used.
+
+        Errors are ignored, because the next successful snapshot also deletes the parts.
+        """
         with contextlib.suppress(ExternalDatastoreError):
             await self.client.delete(self.keys.parts(manifest), end_of(self.keys.parts(manifest)))
 
     def switch_to(self, manifest: SnapshotManifest) -> list[etcd.RequestOp]:
-        """Returns the operations that make a snapshot the only one."""
+        """Returns the etcd operations that make a snapshot current and delete the parts of all other snapshots."""
         keys = self.keys
         parts = self.keys.parts(manifest)
         return [
@@ -203,7 +231,11 @@ class SharedState:
         ]
 
     async def commit_snapshot(self, leader: Leader, view: View, manifest: SnapshotManifest) -> None:
-        """Replaces the snapshot of `view`, and trims the log up to it. Slow followers still find the entries since."""
+        """Makes an uploaded snapshot the current one, and trims the log up to the previous snapshot.
+
+        The entries since the previous snapshot are kept for slow followers. Nothing changes unless `leader` still leads
+        and the current snapshot is still the one in `view`.
+        """
         keys = self.keys
         await self.client.transact(
             [has_value(keys.leader, leader.fence), is_unchanged(keys.manifest, view.snapshot_revision)],
@@ -211,12 +243,19 @@ class SharedState:
         )
 
     async def trim(self, view: View) -> None:
-        """Deletes the entries that the snapshot of `view` contains. Any manager may do this, even if etcd is full."""
+        """Deletes the log records that the current snapshot in `view` already covers.
+
+        Any manager may call this, and it works even if etcd is full.
+        """
         await self.client.delete(self.keys.log, self.keys.record(view.snapshot.meta.index + 1))
 
 
 def describe(item: etcd.KeyValue) -> dict[str, str]:
-    """Decodes the key `state` into the ID of the state and that of its cluster, as "id" and "cluster"."""
+    """Decodes the `_meta/state` key into a dict with the state's ID ("id") and the cluster's ("cluster").
+
+    Raises:
+        ExternalDatastoreError: The value is malformed, or a newer version of orch wrote it.
+    """
     try:
         fields = json.loads(item.value)
         if fields["format"] == FORMAT:

@@ -1,4 +1,4 @@
-"""What only the leader does: it appends proposals to the log and saves snapshots."""
+"""The leader's writes to etcd: appending proposals to the log, and saving snapshots."""
 
 import asyncio
 import contextlib
@@ -27,17 +27,18 @@ _FINISH_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class EtcdOptions:
-    """The tunable settings of the datastore."""
+    """The tunable settings of the etcd datastore."""
 
-    #: How long the others wait for a leader whose host is down or cut off.
+    #: The time to live of a manager's lease, and so how long the followers wait for a leader whose host is down or cut
+    #: off.
     lease_s: int = defaults.ETCD_LEASE_MS // 1000
     #: Maximum size of a proposal, and of a batch.
     max_proposal_bytes: int = defaults.ENTRY_BYTES
     #: Maximum number of queued proposals. Limits memory use.
     max_waiting_proposals: int = 4096
-    #: Entries applied between snapshots. The log keeps up to twice as many.
+    #: How many entries are applied between snapshots. The log keeps up to twice as many.
     snapshot_every_entries: int = defaults.SNAPSHOT_INTERVAL_ENTRIES
-    #: Entry data applied between snapshots. A small quota lowers it.
+    #: How much entry data is applied between snapshots. A lower limit applies if etcd's quota is small.
     snapshot_every_bytes: int = defaults.SNAPSHOT_INTERVAL_BYTES
 
 
@@ -48,10 +49,14 @@ class MembershipProposal(Proposal):
 
 
 class Writer:
-    """The writes of one leader in one term.
+    """Appends proposals to the log in etcd and saves snapshots, on behalf of one leader in one term.
 
     Args:
-        on_applied: Called after each record.
+        state: The cluster's state in etcd.
+        local: This manager's copy of the state, with the queue of proposals.
+        leader: This manager's identity as the leader, which fences the writes.
+        observer: Receives metrics.
+        on_applied: Called after each record has been appended and applied.
     """
 
     def __init__(
@@ -67,16 +72,17 @@ class Writer:
         self.leader = leader
         self._observer = observer
         self._on_applied = on_applied
-        #: Must be set when a proposal is queued.
+        #: The event that wakes the writer. Whoever queues a proposal must set it.
         self.work = asyncio.Event()
         self._is_idle = asyncio.Event()
 
     async def run(self, max_batch_bytes: int) -> None:
-        """Appends the queued proposals, one batch at a time, until cancelled.
+        """Appends the queued proposals to the log and applies them, one batch at a time, until cancelled.
 
         Raises:
             LeadershipLost: Another manager leads.
-            ExternalDatastoreError: etcd does not answer. The term must end, because the last batch may still arrive.
+            ExternalDatastoreError: etcd does not answer. The term must end, because the last batch may still reach
+                etcd.
         """
         proposals, applied = self._local.proposals, self._local.applied
         while True:
@@ -93,13 +99,20 @@ class Writer:
                     self._on_applied()
 
     async def wait_idle(self) -> None:
-        """Gives the current write a moment to finish, so that its callers learn its outcome."""
+        """Waits briefly for the write in progress to finish, so that its proposers learn the outcome."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FINISH_S):
                 await self._is_idle.wait()
 
     async def _append(self, record: Record, batch: list[Proposal]) -> bool:
-        """Returns True once a record is in the log. Returns False, and fails its proposals, if it never will be."""
+        """Writes a record to the log in etcd, and returns True once the record is known to be stored.
+
+        If etcd is full and the record can never be stored, this fails the proposals in `batch` and returns False. If an
+        earlier attempt may still take effect, it keeps retrying.
+
+        Raises:
+            LeadershipLost: etcd refused the write because this manager's term is over.
+        """
         state, proposals = self._state, self._local.proposals
         index = record.entries[0].index
         key = state.keys.record(index)
@@ -115,19 +128,22 @@ class Writer:
             except QuotaExceeded as error:
                 full = error
                 may_arrive = may_arrive or error.was_repeated
-            # A refusal proves nothing: an unanswered attempt may have succeeded, and a full etcd may still write.
+            # Read the key back, because a refusal is not conclusive: an unanswered attempt may have succeeded, and etcd
+            # may apply a write although it reports that it is full.
             found = [item.value for item in (await state.client.get(key)).kvs]
             if found == [ciphertext]:
                 return True
-            if full is None:  # a condition has failed, so this term is over
-                # A later leader may have trimmed the record, in which case the outcome is unknown.
+            if full is None:  # A condition of the transaction failed, so this term is over.
+                # Report a definite failure only if the record was certainly not written. If a later leader may have
+                # trimmed it, the outcome is unknown.
                 if found or (await state.view()).last_index == index - 1:
                     self._refuse(batch, NotLeader(None, self.leader.raft_id))
                 raise LeadershipLost
             if not may_arrive:
                 self._refuse(batch, full)
                 return False
-            # No other record can be written at this index while this one may still arrive.
+            # An unanswered attempt may still take effect, so no other record can be written at this index. Fail the
+            # pending proposals, and keep retrying this record.
             proposals.drop_in_flight(str(full))
             proposals.refuse_waiting(full)
             await asyncio.sleep(_FULL_RETRY_S)
@@ -138,14 +154,18 @@ class Writer:
         self._local.proposals.drop_in_flight(str(error))
 
     async def save_snapshot(self, *, compact: bool) -> bool:
-        """Saves a snapshot, trims the log and compacts etcd's history. Returns whether it succeeded."""
+        """Saves a snapshot of the local state to etcd and trims the log. Returns whether that succeeded.
+
+        If `compact` is set, it also compacts etcd's history. Errors from etcd are only logged and counted.
+        """
         state, local = self._state, self._local
         started_s = time.monotonic()
         meta = SnapshotMeta(local.applied.index, local.applied.term, local.membership)
         stream = io.BytesIO()
         await asyncio.to_thread(local.machine.snapshot(), stream)
         try:
-            # Read first: an earlier attempt that takes effect meanwhile deletes these parts, and must fail this one.
+            # Read the view before uploading. If an earlier attempt commits late, it deletes the new parts, and the
+            # outdated view then makes this attempt's commit fail.
             view = await state.view()
             manifest = await state.write_parts(meta, stream.getvalue())
             await state.commit_snapshot(self.leader, view, manifest)

@@ -15,7 +15,7 @@ _RETRY_INTERVAL_S = 0.25
 
 @dataclass(slots=True, eq=False)
 class _Round:
-    """Readers that share one ReadIndex request."""
+    """A batch of waiting readers that share one ReadIndex request to the leader."""
 
     context: bytes
     readers: list[asyncio.Future[int]] = field(default_factory=list)
@@ -26,7 +26,7 @@ class ReadBarriers:
     """Batches waiting readers so that one ReadIndex request serves all of them."""
 
     def __init__(self) -> None:
-        #: Unique to this run, so that responses to requests from before a restart are ignored.
+        #: A random prefix for this process's requests, so that responses to requests from before a restart are ignored.
         self._run_id = secrets.token_bytes(8)
         self._count = 0
         self._queued: list[asyncio.Future[int]] = []
@@ -34,7 +34,7 @@ class ReadBarriers:
         self._confirmed: list[tuple[int, list[asyncio.Future[int]]]] = []
 
     def add(self, reader: asyncio.Future[int]) -> None:
-        """Queues a reader for the next request."""
+        """Queues a reader's future for the next ReadIndex request."""
         self._queued.append(reader)
 
     def send_requests(self, core: RaftNode) -> None:
@@ -54,13 +54,13 @@ class ReadBarriers:
                     waiting.requested_s = now_s
 
     def confirm(self, read: ConfirmedRead) -> None:
-        """Records that a quorum confirmed a read index."""
+        """Records a confirmed read index, so that its readers are released once that index has been applied."""
         waiting = self._rounds.pop(read.context, None)
         if waiting is not None:
             self._confirmed.append((read.index, waiting.readers))
 
     def applied(self, applied_index: int) -> None:
-        """Releases the readers whose read index has been applied."""
+        """Resolves the futures of the readers whose confirmed read index has now been applied."""
         if not self._confirmed:
             return
         for index, readers in self._confirmed:

@@ -1,6 +1,6 @@
-"""The datastore that a manager runs, for clusters of any size.
+"""The embedded datastore: the `Datastore` that runs Raft inside a manager, for clusters of any size.
 
-The datastore owns the resources: it opens the state directory, starts the `RaftLoop` and releases everything on
+`EmbeddedDatastore` owns the resources: it opens the state directory, starts the `RaftLoop` and releases everything on
 shutdown. The loop owns all Raft state.
 """
 
@@ -147,7 +147,10 @@ class EmbeddedDatastore:
     # ---- writing and reading ---------------------------------------------------------------------
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
-        """Proposes an entry and waits until it is applied. Raises as `Datastore.propose` does."""
+        """Proposes an entry and waits until it is durable on a quorum and applied locally.
+
+        Raises the errors that `Datastore.propose` lists.
+        """
         try:
             proposal = self._require_leader().propose(data, timeout_s)
             applied = await proposal.outcome
@@ -246,7 +249,7 @@ class EmbeddedDatastore:
     # ---- the transport's receiver ----------------------------------------------------------------
 
     def messages_arrived(self, messages: Sequence[Message]) -> None:
-        """Queues messages from a peer."""
+        """Queues Raft messages from another member for the loop. They are dropped if it is not running."""
         if self._loop is not None and self._loop.running:
             self._loop.deliver(messages)
 
@@ -256,12 +259,12 @@ class EmbeddedDatastore:
             await self._loop.wait_for_room()
 
     def unreachable(self, raft_id: int) -> None:
-        """Reports that messages to a member were dropped."""
+        """Tells the Raft core that the transport dropped messages to a member."""
         if self._loop is not None and self._loop.running:
             self._loop.report_unreachable(raft_id)
 
     def snapshot_sent(self, raft_id: int, *, ok: bool) -> None:
-        """Reports whether a snapshot was delivered."""
+        """Tells the Raft core and the metrics whether the transport delivered a snapshot to a member."""
         self._observer.snapshot_sent(ok=ok)
         if self._loop is not None and self._loop.running:
             self._loop.report_snapshot(raft_id, ok=ok)
@@ -296,7 +299,7 @@ class EmbeddedDatastore:
         return self._storage, self._disk
 
     async def _recover(self, recovered: RecoveredState) -> RaftLoop:
-        """Restores the snapshot and creates the loop from the recovered log."""
+        """Restores the state machine from the snapshot on disk, starts the transport and creates the Raft loop."""
         storage, disk = self._opened()
         self._member_id = storage.member.raft_id
         if recovered.state is not None:

@@ -51,11 +51,20 @@ _log = loggers.get("raft")
 
 
 class RaftLoop:
-    """A running member, from recovery until it stops or fails.
+    """Runs one member's Raft core, from recovery until it stops or fails.
+
+    It feeds the core with ticks, messages and proposals, and passes the core's output to the log writer, the transport
+    and the state machine.
 
     Args:
         core: The recovered core. Only the loop may use it from now on.
+        storage: The open state directory.
+        disk: The thread that writes the log.
+        state_machine: Receives the committed entries.
+        transport: Connects to the other members, if there are any.
         snapshot: The snapshot that the state machine was restored from.
+        options: Limits and intervals.
+        observer: Receives metrics.
         feed: Receives leadership changes.
         on_failure: Called once on a fatal error.
     """
@@ -129,7 +138,7 @@ class RaftLoop:
             raise self._failure
 
     async def finish(self, error: DatastoreStopped) -> None:
-        """Completes pending writes and fails the remaining requests."""
+        """Shuts the loop down gracefully: completes the pending log writes, and fails the remaining requests."""
         self._stopping = True
         if self._failure is None:
             await self._writer.wait_idle()
@@ -146,13 +155,16 @@ class RaftLoop:
         self._watch_leader(NO_MEMBER)
 
     async def close(self) -> None:
-        """Waits for a snapshot in progress and releases anyone blocked on the inbox."""
+        """Waits for any snapshot in progress to finish, and unblocks the senders that wait for room in the inbox."""
         await self._snapshotter.close()
         await self._incoming.close()
         self._inbox.close()
 
     async def flush(self) -> None:
-        """Writes the deferred hard state. Must be called before the storage is closed."""
+        """Writes any hard state (term, vote and commit index) whose write was deferred.
+
+        Must be called before the storage is closed.
+        """
         await self._writer.flush()
 
     def mark_stopped(self) -> None:
@@ -178,7 +190,11 @@ class RaftLoop:
     # ---- requests ---------------------------------------------------------------------------------
 
     def propose(self, data: bytes, timeout_s: float) -> Proposal:
-        """Queues a command. Raises `ProposalTooLarge` or `ProposalQueueFull` if it exceeds a limit."""
+        """Queues a command for the log, and returns the proposal whose outcome the caller can await.
+
+        Raises:
+            ProposalTooLarge, ProposalQueueFull: The command or the queue exceeds its limit.
+        """
         if len(data) > self._options.max_proposal_bytes:
             raise ProposalTooLarge(len(data), self._options.max_proposal_bytes)
         if len(self._proposals.waiting) >= self._options.max_waiting_proposals:
@@ -214,7 +230,10 @@ class RaftLoop:
         return refused
 
     async def retire_keys_after(self, index: int) -> None:
-        """Waits until a snapshot covers `index` and the old encryption keys are dropped, or the loop is closed."""
+        """Finishes a key rotation: waits until a snapshot covers `index` and the old keys have been dropped.
+
+        It also returns if the loop is closed first.
+        """
         self._snapshotter.retire_keys_after(index)
         self._wake()
         await self._snapshotter.wait_keys_retired()
@@ -238,12 +257,12 @@ class RaftLoop:
         await self._incoming.receive(message, chunks)
 
     def report_unreachable(self, raft_id: int) -> None:
-        """Reports that messages to a member were dropped."""
+        """Tells the Raft core that the transport dropped messages to a member."""
         self._core.report_unreachable(raft_id)
         self._wake()
 
     def report_snapshot(self, raft_id: int, *, ok: bool) -> None:
-        """Reports whether a snapshot was delivered."""
+        """Tells the Raft core whether the transport delivered a snapshot to a member."""
         self._core.report_snapshot(raft_id, ok=ok)
         self._wake()
 
@@ -290,7 +309,7 @@ class RaftLoop:
     # ---- iterations ------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        """Schedules an iteration."""
+        """Schedules an iteration of the Raft loop, unless one is already scheduled."""
         if not self._scheduled and self.running:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._run_scheduled)
@@ -341,7 +360,7 @@ class RaftLoop:
         for message in messages:
             core.step(message)
         if any(message.kind is MessageKind.SNAPSHOT for message in messages):
-            # A staged snapshot blocks the next one, so it must go at once if the core has no use for it.
+            # A staged snapshot blocks the next transfer, so discard it at once if the core does not install it.
             ready = core.ready()
             self._process_ready(ready)
             if ready.snapshot is None:
@@ -360,14 +379,17 @@ class RaftLoop:
                 return
             proposed = core.propose([proposal.data for proposal in batch])
             if isinstance(proposed, Refused):
-                # They stay queued until there is room, leadership is lost or they time out.
+                # The proposals stay queued until there is room, the leadership is lost or they time out.
                 self._proposals.put_back(batch)
                 return
             self._proposals.written(batch, proposed.first_index, proposed.term)
             self._batch_ends.append(proposed.last_index)
 
     def _process_ready(self, ready: Ready) -> None:
-        """Processes a Ready in the order that `RaftNode` requires."""
+        """Hands out the work in a Ready: sends its messages, and queues its entries to be applied and written.
+
+        The order is the one that `RaftNode` requires. Raises `Removed` if this member was removed from the cluster.
+        """
         if ready.messages:
             self.send(ready.messages)
         self._applier.add(ready.committed)
@@ -385,7 +407,10 @@ class RaftLoop:
         return self._roles.role is Role.LEADER
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Passes messages to the transport."""
+        """Sends Raft messages to other members through the transport.
+
+        Heartbeat responses get this member's load added, and a SNAPSHOT message starts a snapshot transfer.
+        """
         if not messages or self._transport is None:
             return
         if load := self._watchdog.load(time.monotonic()):
@@ -400,7 +425,7 @@ class RaftLoop:
             self._transport.send_snapshot(message, self._storage.snapshots.pinned)
 
     def installing(self) -> None:
-        """Drops the unapplied entries, which the received snapshot supersedes."""
+        """Drops the committed but unapplied entries, because a snapshot from the leader is about to replace them."""
         self._applier.drop_waiting()
 
     def install(self, meta: SnapshotMeta, install: SnapshotInstaller | None) -> None:
@@ -415,11 +440,11 @@ class RaftLoop:
         _log.info("raft.snapshot_installed", index=meta.index, term=meta.term)
 
     def installed(self) -> None:
-        """Adopts the membership of the received snapshot."""
+        """Adopts the membership of a snapshot from the leader, once that snapshot has been installed."""
         self._update_membership()
 
     def durable(self) -> None:
-        """Runs an iteration after a write has become durable."""
+        """Runs an iteration of the loop at once. The log writer calls this when a write has been synced."""
         if self.running:
             # Run immediately, because callers are waiting for the entries that this commits.
             self._run_once()
@@ -427,13 +452,16 @@ class RaftLoop:
     # ---- state changes ---------------------------------------------------------------------------
 
     def _update_membership(self) -> None:
-        """Passes the core's current membership to the transport."""
+        """Copies the core's applied membership into `membership`, and passes it on to the transport."""
         self.membership = self._core.membership
         if self._transport is not None:
             self._transport.set_members({member.raft_id: member for member in self.membership.members})
 
     def best_successor(self) -> int:
-        """Returns the most up-to-date reachable voter, or this member if there is none."""
+        """Returns the Raft ID of the voter that should take over the leadership from this member.
+
+        That is the reachable voter with the most up-to-date log, or this member if no other voter is reachable.
+        """
         successors = self._successors()
         return successors[0] if successors else self._core.raft_id
 
@@ -450,7 +478,10 @@ class RaftLoop:
         self._barriers.applied(self._applier.index)
 
     def _update_role(self, core: RaftNode) -> None:
-        """Handles a role change and publishes the current leadership."""
+        """Reacts to any change of the core's role or leader, and publishes the current leadership.
+
+        If this member has lost the leadership, its pending proposals fail.
+        """
         roles = self._roles
         before = self._roles.role
         if (core.leader_id, core.term) != (roles.leader_id, roles.term):
@@ -466,7 +497,10 @@ class RaftLoop:
         roles.announce(self._applier.index)
 
     def _watch_leader(self, leader_id: int) -> None:
-        """Stops watching the previous leader's process, and watches this one's if it is another member."""
+        """Starts watching for the exit of a new leader's process, and stops watching the previous leader.
+
+        Nothing is watched if there is no leader, or if this member is the leader.
+        """
         if self._exit_watch is not None:
             self._exit_watch.cancel()
         if self._transport is not None and leader_id not in {NO_MEMBER, self._core.raft_id}:
@@ -476,7 +510,7 @@ class RaftLoop:
         while True:
             await transport.wait_for_exit(leader_id)
             _log.info("raft.leader_refuses_connections", leader=f"{leader_id:x}")
-            # Behind any iteration that is scheduled, which steps the leader's last messages.
+            # Let any scheduled iteration run first, so that it processes the leader's last messages before the report.
             await asyncio.sleep(0)
             self._core.report_exit(leader_id)
             self._wake()
@@ -484,7 +518,7 @@ class RaftLoop:
     def _maybe_snapshot(self, core: RaftNode) -> None:
         applier = self._applier
         if applier.index > self._writer.synced_index:
-            return  # after a crash, the log on disk would end before the snapshot
+            return  # Wait for the sync. Otherwise, after a crash, the log on disk would end before the snapshot.
         if self._snapshotter.is_due(applier.index, applier.bytes_since_snapshot):
             applier.bytes_since_snapshot = 0
             meta = SnapshotMeta(applier.index, applier.term, core.membership)
@@ -507,7 +541,10 @@ class RaftLoop:
         self._timers[name] = asyncio.get_running_loop().call_later(delay_s, callback)
 
     def _needs_ticks(self) -> bool:
-        """Returns False for a leader without other members or pending proposals, which has nothing to time."""
+        """Returns whether the tick timer must keep running.
+
+        Only a leader without other members and without pending proposals can do without it.
+        """
         return not self.is_leader or len(self.membership.members) > 1 or len(self._proposals) > 0
 
     def _tick(self) -> None:
@@ -534,6 +571,6 @@ class RaftLoop:
         self._wake()
 
     def _schedule_expiry(self, timeout_s: float) -> None:
-        """Schedules an extra expiry check for a timeout shorter than one tick."""
+        """Schedules an extra check for expired proposals, if a proposal's timeout is shorter than one tick."""
         if timeout_s < self._options.tick_s:
             asyncio.get_running_loop().call_later(timeout_s + 0.001, lambda: self._proposals.expire(time.monotonic()))

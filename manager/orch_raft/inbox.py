@@ -1,4 +1,4 @@
-"""The queue of incoming messages."""
+"""The queue of Raft messages that have arrived from other members."""
 
 import asyncio
 from collections import deque
@@ -9,7 +9,10 @@ from orch_raft.limits import RaftOptions
 
 
 class Inbox:
-    """Messages waiting to be stepped. Producers apply backpressure by calling `wait_for_room`."""
+    """A queue of incoming Raft messages that wait for the loop's next iteration.
+
+    It does not enforce its size limits itself: producers apply backpressure by calling `wait_for_room`.
+    """
 
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
@@ -19,7 +22,7 @@ class Inbox:
         self._room.set()
 
     def put(self, messages: Sequence[Message]) -> None:
-        """Queues messages."""
+        """Queues messages, even if that takes the inbox over its limits."""
         self._messages.extend(messages)
         for message in messages:
             if message.entries:
@@ -41,5 +44,5 @@ class Inbox:
         await self._room.wait()
 
     def close(self) -> None:
-        """Releases all waiting producers."""
+        """Unblocks all producers that are waiting in `wait_for_room`."""
         self._room.set()

@@ -1,4 +1,4 @@
-"""Limits and intervals of the datastore."""
+"""The limits and intervals of the embedded datastore."""
 
 from dataclasses import dataclass
 
@@ -18,7 +18,7 @@ TICKS_PER_HEARTBEAT = 2
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
-    """The tunable settings of the datastore."""
+    """The tunable settings of the embedded datastore."""
 
     #: Maximum size of a proposal.
     max_proposal_bytes: int = ENTRY_BYTES
@@ -48,7 +48,7 @@ class RaftOptions:
     max_uncommitted_batches: int = 1
     #: Number of queued incoming messages above which reading from peers pauses.
     max_inbox_messages: int = 4096
-    #: The same limit for the entry data in those messages.
+    #: Size of the entry data in queued incoming messages above which reading from peers pauses.
     max_inbox_bytes: int = 64 * MIB
 
     def __post_init__(self) -> None:
@@ -82,5 +82,5 @@ class RaftOptions:
 
     @property
     def largest_frame_bytes(self) -> int:
-        """The size of a segment that holds one full batch, with the overhead of its frame and its entries."""
+        """The smallest segment size that holds one full batch, including the overhead of its frame and entries."""
         return self.max_batch_bytes + 64 * self.max_batch_entries + 4096

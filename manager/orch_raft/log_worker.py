@@ -12,7 +12,8 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-#: A job this short blocks the event loop no longer than dispatching it to the thread would.
+#: The duration below which a job counts as fast. Such a job blocks the event loop no longer than dispatching it to the
+#: thread would.
 _FAST_JOB_S = 0.001
 #: Consecutive fast jobs required before one may run inline. Limits how often a slow sync blocks the loop.
 _INLINE_AFTER_JOBS = 32
@@ -21,7 +22,10 @@ Done = Callable[[Any, BaseException | None], None]
 
 
 class LogWorker:
-    """A single worker thread. Its queue is unbounded, so callers must limit what they submit."""
+    """A single worker thread that runs blocking disk jobs in the order in which they were submitted.
+
+    Its queue is unbounded, so callers must limit what they submit.
+    """
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
@@ -72,7 +76,7 @@ class LogWorker:
         while (task := self._jobs.get()) is not None:
             job, done = task
             result, error = self._timed(job)
-            with contextlib.suppress(RuntimeError):  # the loop is closed
+            with contextlib.suppress(RuntimeError):  # Raised if the event loop is already closed.
                 self._loop.call_soon_threadsafe(self._report, done, result, error)
 
     def _report(self, done: Done, result: Any, error: BaseException | None) -> None:
@@ -80,7 +84,7 @@ class LogWorker:
         done(result, error)
 
     def _timed(self, job: Callable[[], Any]) -> tuple[Any, BaseException | None]:
-        """Runs a job and records whether it was fast."""
+        """Runs a job and returns its result and its error, one of which is None. Also tracks whether it was fast."""
         started_s = time.perf_counter()
         try:
             return job(), None

@@ -1,7 +1,7 @@
-"""Persists Readys and releases the messages that depend on them.
+"""Writes the output of the Raft core (its Readys) to disk, then sends the messages that had to wait.
 
-Readys that arrive during a sync form the next batch (group commit). The leader sends its entries first, so the
-followers write in parallel with it.
+Readys that arrive during a sync form the next batch (group commit). The leader sends its entries before it writes them,
+so the followers write in parallel with the leader.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ _BRIEF_BYTES = 16 * 1024
 
 
 class LogWriterEvents(Protocol):
-    """The log writer's callbacks. All run on the event loop."""
+    """The callbacks through which the log writer reports to the Raft loop. All run on the event loop."""
 
     @property
     def is_leader(self) -> bool:
@@ -39,22 +39,29 @@ class LogWriterEvents(Protocol):
         """Signals that a received snapshot is about to supersede the unapplied entries."""
 
     def install(self, meta: SnapshotMeta, install: SnapshotInstaller | None) -> None:
-        """Loads the state, if any, of a received snapshot that is now durable."""
+        """Loads a snapshot from the leader into the state machine, once the snapshot is durable.
+
+        `install` is None if the snapshot contains no state.
+        """
 
     def installed(self) -> None:
         """Signals that the core has resumed from a received snapshot."""
 
     def durable(self) -> None:
-        """Signals that the core was notified of a completed write."""
+        """Signals that a log write has been synced, and that the core has been told so."""
 
     def fail(self, error: FatalError) -> None:
         """Reports a disk failure or an internal error."""
 
 
 class LogWriter:
-    """Writes the core's Readys to storage in order.
+    """Writes the entries, hard state and snapshots of the Raft core's Readys to disk, in order.
 
     Args:
+        core: The Raft core, which is told when a Ready is durable.
+        storage: The open state directory.
+        disk: The thread that does the writes.
+        events: Receives the progress and the failures of the writes.
         restore: Reads the state of a snapshot in the worker thread.
         synced_index: The last index recovered from disk.
     """
@@ -83,14 +90,14 @@ class LogWriter:
         self._failed = False
 
     def add(self, ready: Ready) -> None:
-        """Queues a Ready, or completes it immediately if it needs no sync and no write is pending."""
+        """Queues a Ready to be written, or completes it at once if it needs no sync and no write is pending."""
         if ready.must_sync or self._writing or self._waiting:
             self._waiting.append(ready)
         else:
             self._complete_without_sync(ready)
 
     def write_next(self) -> None:
-        """Starts writing the next batch unless a write is in progress."""
+        """Starts writing the queued Readys to disk as one batch, unless a write is already in progress."""
         if self._writing:
             return
         while self._waiting and not self._waiting[0].must_sync:
@@ -123,7 +130,7 @@ class LogWriter:
             await self._idle.wait()
 
     async def flush(self) -> None:
-        """Writes any deferred hard state before shutdown.
+        """Writes the hard state whose write was deferred, if there is one. Called before shutdown.
 
         Raises:
             DurabilityLost: A disk operation failed.
@@ -133,7 +140,7 @@ class LogWriter:
             await self._disk.run(partial(self._storage.log.append, (), hard_state))
 
     def stop(self) -> None:
-        """Ignores all further write results, after the datastore has failed."""
+        """Makes the writer ignore the results of all further writes. Called when the datastore has failed."""
         self._failed = True
         self._idle.set()
 
@@ -147,7 +154,10 @@ class LogWriter:
             self._disk.submit(append, self._written, brief=brief)
 
     def _complete_without_sync(self, ready: Ready) -> None:
-        """Completes a Ready that needs no sync, deferring its hard state to the next batch."""
+        """Reports a Ready that needs no sync as persisted, and sends its waiting messages.
+
+        Its hard state, in which only the commit index can have changed, is written with the next batch.
+        """
         self._unsynced_hard_state = ready.hard_state or self._unsynced_hard_state
         self._core.persisted(ready)
         self._events.send(ready.messages_after_sync)

@@ -28,13 +28,13 @@ def _from_proto(member: raft_pb2.RaftMember) -> Member:
 
 
 def membership_to_proto(membership: Membership) -> raft_pb2.RaftMembership:
-    """Returns the message for a membership, in a deterministic order."""
+    """Converts a membership to its protobuf message, with the members in a deterministic order."""
     members = map(_to_proto, sorted(membership.members, key=lambda member: member.raft_id))
     return raft_pb2.RaftMembership(members=members, removed=sorted(membership.removed_ids))
 
 
 def membership_from_proto(message: raft_pb2.RaftMembership) -> Membership:
-    """Returns the membership that a message describes."""
+    """Converts a protobuf message to a `Membership`."""
     return Membership(tuple(map(_from_proto, message.members)), frozenset(message.removed))
 
 

@@ -1,18 +1,22 @@
-"""The managers hold the log, so a majority of them must be alive."""
+"""The quorum rules of the embedded datastore.
+
+The managers store the log themselves, so a majority of them must be alive.
+"""
 
 from typing import Final
 
 from orch_consensus.quorum import Quorum, majority
 
-#: More managers slow down every write for little extra safety (CIS benchmark 7.1).
+#: The highest recommended number of managers. More would slow down every write for little extra safety (CIS benchmark
+#: 7.1).
 MAX_RECOMMENDED: Final = 7
 
 
 class MajorityQuorum(Quorum):
-    """The rules of the embedded datastore."""
+    """The quorum rules of the embedded datastore, which needs a majority of the voting managers."""
 
     def needed(self, voters: int) -> int:
-        """Returns a majority."""
+        """Returns how many of the voters must be alive for the cluster to have a leader: a majority."""
         return majority(voters)
 
     def size_warning(self, voters: int) -> str:
@@ -26,7 +30,11 @@ class MajorityQuorum(Quorum):
         return f"{few}; an odd number is better: add one, or demote one"
 
     def no_leader(self, voters: int) -> tuple[str, str]:
-        """Points to the other managers, and to recovery."""
+        """Returns the cause and the advice to show when there is no leader.
+
+        The cause says how many managers must reach each other. The advice is to check the managers, and to run `orch
+        cluster recover` if most of them are lost.
+        """
         advice = (
             "try again soon, and check the managers with `orch --stale cluster info`. If most managers are "
             "permanently lost, run `orch cluster recover` on a surviving one"

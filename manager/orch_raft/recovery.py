@@ -29,10 +29,10 @@ def force_new_cluster(
     unlock_key: bytes | None = None,
     options: RaftOptions | None = None,
 ) -> tuple[Member, ...]:
-    """Makes the owner of a state directory the only member of its cluster. Idempotent.
+    """Recovers from a lost quorum by making a stopped member the only member of its cluster. Idempotent.
 
     Args:
-        directory: The state directory of a stopped member.
+        directory: The state directory of that member.
         files: The file system. Defaults to the real one.
         unlock_key: Decrypts the key file.
         options: Provides the segment size.

@@ -10,10 +10,11 @@ _log = loggers.get("raft")
 
 
 class RoleTracker:
-    """The role, term and leader as of the last loop iteration.
+    """Tracks this member's role, term and leader as of the last loop iteration, and publishes changes.
 
     Args:
         feed: Receives leadership changes.
+        term: The term at start-up.
     """
 
     def __init__(self, feed: LeadershipFeed, term: int) -> None:
@@ -22,7 +23,7 @@ class RoleTracker:
         self.term = term
         self.leader_id = NO_MEMBER
         self._announced = LeadershipChange(0, is_leader=False, leader_id=None)
-        #: The last index at the time of the election. Leadership is announced once it is applied.
+        #: The last log index when this member was elected. Its leadership is announced once that index is applied.
         self._election_index = 0
 
     @property
@@ -31,7 +32,7 @@ class RoleTracker:
         return self._announced.is_leader
 
     def update(self, core: RaftNode) -> bool:
-        """Copies the core's state and returns whether the role or the term changed."""
+        """Copies the role, term and leader from the Raft core, and returns whether the role or term changed."""
         changed = core.role is not self.role or core.term != self.term
         if changed and core.role is Role.LEADER:
             self._election_index = core.last_index
@@ -39,7 +40,10 @@ class RoleTracker:
         return changed
 
     def announce(self, applied_index: int) -> None:
-        """Publishes the leadership if it has changed."""
+        """Publishes the current leadership to the watchers if it has changed.
+
+        This member is only announced as the leader once it has applied the log that it had when it was elected.
+        """
         is_leader = self.role is Role.LEADER and applied_index >= self._election_index
         change = LeadershipChange(self.term, is_leader=is_leader, leader_id=self.leader_id or None)
         # Failed elections raise the term, but watchers already know that there is no leader.
@@ -48,11 +52,11 @@ class RoleTracker:
             self._publish(change)
 
     def announce_start(self) -> None:
-        """Publishes the initial state, even if no leader is known."""
+        """Publishes the leadership at start-up, even if no leader is known."""
         self._publish(LeadershipChange(self.term, is_leader=False, leader_id=self.leader_id or None))
 
     def end(self, role: Role) -> None:
-        """Sets the final role and closes the feed."""
+        """Sets the final role (stopped or failed), announces that there is no leader, and closes the feed."""
         self.role, self.leader_id = role, NO_MEMBER
         self._publish(LeadershipChange(self.term, is_leader=False, leader_id=None))
         self._feed.close()

@@ -64,11 +64,11 @@ class Snapshotter:
         on_saved: Callable[[SnapshotMeta, int], None],
         on_failure: Callable[[FatalError], None],
     ) -> None:
-        """Starts a snapshot in the background.
+        """Starts saving a snapshot of the state machine in the background, and compacts the log afterwards.
 
         Args:
             meta: Describes the current state of the state machine.
-            on_saved: Called with the first retained log index once the snapshot is durable.
+            on_saved: Called with `meta` and the first retained log index, once the snapshot is durable.
             on_failure: Called if log compaction fails.
         """
         self.last_index = meta.index
@@ -82,7 +82,10 @@ class Snapshotter:
         self.last_index = max(self.last_index, meta.index)
 
     def retire_keys_after(self, index: int) -> None:
-        """Schedules the removal of the old encryption keys, which entries through `index` may still need."""
+        """Schedules the old encryption keys to be dropped as soon as a snapshot covers `index`.
+
+        The log entries through that index may still be encrypted with them.
+        """
         self._retire_after = index
         self._keys_retired.clear()
 
@@ -122,7 +125,8 @@ class Snapshotter:
         self._observer.snapshot_written(time.monotonic() - started_s, size_bytes)
         _log.info("raft.snapshot_written", index=meta.index, term=meta.term, bytes=size_bytes)
         retires_keys = self._retire_after is not None and meta.index >= self._retire_after
-        # Entries that are kept for slow followers would still need the old keys.
+        # During a key rotation, keep no entries for slow followers, because those entries would still need the old
+        # keys.
         through_index = meta.index if retires_keys else meta.index - self._options.keep_entries
         try:
             await self._disk.run(lambda: storage.log.release(through_index))
@@ -144,7 +148,9 @@ class IncomingSnapshots:
         self._staged: SnapshotMeta | None = None
 
     async def receive(self, message: Message, chunks: AsyncIterator[bytes]) -> None:
-        """Stages a complete snapshot. Others are refused until it is installed or discarded.
+        """Writes a snapshot from the leader to a staging file on disk as its chunks arrive.
+
+        Further snapshots are refused until this snapshot has been installed or discarded.
 
         Raises:
             SnapshotRefused: Another snapshot is being received, or a disk operation failed.
@@ -168,11 +174,11 @@ class IncomingSnapshots:
             raise
 
     def installed(self) -> None:
-        """Records that the staged snapshot was installed."""
+        """Records that the staged snapshot was installed, so that another snapshot can be received."""
         self._staged = None
 
     def discard(self) -> None:
-        """Removes the staged snapshot."""
+        """Deletes the staged snapshot in the background, so that another snapshot can be received."""
         meta, self._staged = self._staged, None
         if meta is None:
             return

@@ -1,10 +1,12 @@
-"""A member's state directory.
+"""Creates, opens and recovers the state directory of a member of the embedded datastore.
 
-lock        held by the process that uses the directory
-data.key    the data encryption keys; mode 0600; encrypted if autolock is on
-member      the Raft ID and the initialisation phase
-snapshots/  snapshots; only the latest is used
-log/        the log segments that follow it
+The directory contains:
+
+- `lock`, which is locked by the process that uses the directory.
+- `data.key`, with the data encryption keys. It has mode 0600, and is encrypted if autolock is on.
+- `member`, with the Raft ID and the initialisation phase.
+- `snapshots/`, with the snapshots. Only the latest is used.
+- `log/`, with the log segments that follow that snapshot.
 """
 
 from collections.abc import Sequence
@@ -36,7 +38,7 @@ _BOOTSTRAP_TERM = 1
 
 @dataclass(slots=True)
 class Storage:
-    """An open, locked state directory. Not thread-safe."""
+    """A member's open and locked state directory, with its log, snapshots and keys. Not thread-safe."""
 
     directory: Path
     files: Files
@@ -54,9 +56,10 @@ class Storage:
         self.lock.release()
 
     def install_received(self, meta: SnapshotMeta, hard_state: HardState | None, entries: Sequence[Entry] = ()) -> None:
-        """Installs a staged snapshot and resets the log to follow it.
+        """Installs a staged snapshot from the leader, and resets the log to continue from that snapshot.
 
-        The mark in the log is the commit point. After a crash, the next start completes the installation.
+        The commit point is the `ReceivedMark` that is written to the log first. After a crash, the next start completes
+        the installation.
 
         Raises:
             DurabilityLost: A disk operation failed.
@@ -75,7 +78,7 @@ class Storage:
         self.unlock_key = unlock_key
 
     def rotate_encryption_key(self) -> int:
-        """Switches to a new encryption key and returns the last index that may use an older one.
+        """Switches to a new encryption key, and returns the last log index that may use an older key.
 
         `retire_keys` can drop the older keys once the log is compacted through that index.
 
@@ -97,7 +100,9 @@ class Storage:
         return len(self.keyring.key_ids) > 1
 
     def retire_keys(self) -> bool:
-        """Drops unused encryption keys and returns whether only the current key remains.
+        """Removes the encryption keys that no log segment or snapshot uses any more from the key file.
+
+        Returns whether only the current key remains.
 
         Raises:
             DurabilityLost: A disk operation failed.
@@ -130,11 +135,11 @@ class Storage:
 
 @dataclass(frozen=True, slots=True)
 class RecoveredState:
-    """The state recovered from a state directory."""
+    """The latest snapshot and the log that were read from a state directory at start-up."""
 
     #: Metadata of the latest snapshot, or `NO_SNAPSHOT` if a joining member has none yet.
     snapshot: SnapshotMeta
-    #: The snapshot's state, or None if it has none, like the bootstrap snapshot.
+    #: A stream of the state in the snapshot, or None if there is no state, as in the bootstrap snapshot.
     state: BinaryIO | None
     #: The log, which may overlap the snapshot.
     log: RecoveredLog
@@ -173,7 +178,12 @@ def is_locked(directory: Path, files: Files | None = None) -> bool:
 
 
 def check_unlock_key(directory: Path, unlock_key: bytes, files: Files | None = None) -> None:
-    """Raises `StateLocked` if the unlock key is wrong, or `EncryptionKeyError` if the key file cannot be read."""
+    """Checks that an unlock key decrypts the key file in a state directory.
+
+    Raises:
+        StateLocked: The unlock key is wrong.
+        EncryptionKeyError: The key file cannot be read.
+    """
     read_key_file(files or OsFiles(), directory / _KEY, unlock_key)
 
 
@@ -264,7 +274,11 @@ def prepare_joiner(
 
 
 def _prepare_directory(directory: Path, files: Files) -> DirectoryLock:
-    """Locks an uninitialised directory and removes the leftovers of an interrupted attempt."""
+    """Creates and locks a state directory for a new member, and returns the lock.
+
+    The leftovers of an interrupted attempt are removed. Raises `AlreadyInitialised` if the directory already contains a
+    cluster.
+    """
     for path in (directory, directory / _LOG, directory / _SNAPSHOTS):
         files.create_directory(path)
     lock = _lock(files, directory)
@@ -344,7 +358,7 @@ def _open_locked(
     snapshots.remove_leftovers()
     storage = Storage(directory, files, lock, log, snapshots, keyring, member, unlock_key)
     if recovered.snapshot.index:
-        storage.mark_member()  # in case a crash prevented it
+        storage.mark_member()  # A crash may have prevented this when the snapshot was installed.
     return storage, recovered
 
 

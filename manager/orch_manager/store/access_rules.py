@@ -1,17 +1,21 @@
-"""Keeps `Service.protected_hosts` the same in all services that claim a host. See docs/decisions/0103-access-rules.md.
+"""Keeps a host's access rules (`Service.protected_hosts`) identical in all services that claim the host.
 
-The store ends every transaction with `settle_access_rules`. A host then has the first of these that exists:
+Access rules say who may use a routed host, and a host that has any is *protected*. The store ends every transaction
+with `settle_access_rules`, which gives each affected host the first of these that exists:
 
-1. What a user has declared, which may be no access rules. `admission.access_rules` finds that.
-2. The access rules that it had before the transaction, which may be those of its wildcard.
-   For a host that nothing served, they are those that its owner remembers; see `removed_access_rules`.
-3. The access rules in its route without a path.
+1. What a user has declared in this transaction, which may be to have no access rules. `admission.access_rules` works
+   out the declarations.
+2. The access rules that the host had before the transaction, which may be those of its wildcard. If nothing served the
+   host, they are the rules that its owner has on record; see `removed_access_rules`.
+3. The access rules in the host's route without a path.
 
-So code that knows nothing about access rules can close a host, but can neither open it nor change who enters.
+As a result, code that knows nothing about access rules can protect a host, but can neither make it public nor change
+who may use it.
 
-A protected host without a route would fall to its wildcard. Unless that has the same access rules, the
-wildcard's services list the host in `Service.wildcard_served_hosts` and keep its access rules, and nodes get the
-wildcard's routes once more under the host's name.
+Requests for a protected host without a route of its own would fall through to the wildcard route that matches it.
+Unless the wildcard has the same access rules, the wildcard's services therefore list the host in
+`Service.wildcard_served_hosts` and keep its access rules, and nodes get a copy of the wildcard's routes under the
+host's name. See docs/decisions/0103-access-rules.md.
 """
 
 from __future__ import annotations
@@ -30,12 +34,15 @@ from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostAccessRules, Service
 from orch_proto.types_pb2 import AccessRules, Route
 
-#: By host. None stands for an open host.
+#: Access rules by host name. None means that the host is open to everybody.
 AccessRulesByHost = Mapping[str, HostAccessRules | None]
 
 
 def claimed_hosts(service: Service) -> set[str]:
-    """Returns the hosts of a service. One that is being removed has none: another owner may have them already."""
+    """Returns the hosts for which a service claims a route, or which it serves through a wildcard route.
+
+    A service that is being deleted claims no hosts, because another owner may already have taken them.
+    """
     return set() if service.pending_delete else _routed_hosts(service).union(service.wildcard_served_hosts)
 
 
@@ -54,13 +61,16 @@ def _route_claimants(reader: StoreReader, host: str) -> list[Service]:
 
 
 def protected_below(reader: StoreReader, wildcard: str) -> set[str]:
-    """Returns the protected hosts that a wildcard stands for."""
+    """Returns the hosts that have access rules and match a wildcard such as `*.example.com`.
+
+    The wildcard itself is not included.
+    """
     hosts = (host for service in reader.find(Service, protected=wildcard) for host in service.protected_hosts)
     return {host for host in hosts if wildcard_of(host) == wildcard} - {wildcard}
 
 
 def access_rules_of(reader: StoreReader, host: str) -> HostAccessRules | None:
-    """Returns the access rules that the claimants of a host have for it."""
+    """Returns a host's current access rules, from the services that claim it, or None if it has none."""
     return _access_rules_among(claimants(reader, host), host)
 
 
@@ -69,7 +79,12 @@ def _access_rules_among(services: Iterable[Service], host: str) -> HostAccessRul
 
 
 def present_access_rules(reader: StoreReader, host: str, heirs: Sequence[Service]) -> HostAccessRules | None:
-    """Returns the rules that the owner of `heirs` has for a host or its wildcard, or had when it last served them."""
+    """Returns the access rules that some services inherit for a host from their owner, or None.
+
+    `heirs` are the services that will serve the host. Their owner is their stack, or the service itself if it has no
+    stack. If the owner already claims the host or its wildcard, the result is the rules in force there. Otherwise it is
+    the rules that were recorded when the owner stopped serving the host or its wildcard.
+    """
     ids = {key for service in heirs for key in (service.id, service.stack_id) if key}
     names = (host, wildcard_of(host))
     for name in names:
@@ -80,21 +95,33 @@ def present_access_rules(reader: StoreReader, host: str, heirs: Sequence[Service
 
 
 def declaring_routes(service: Service) -> dict[str, Route]:
-    """Returns the routes that say whether their hosts are protected. The spec of a pruned service is out of date."""
+    """Returns a service's routes without a path, by host. Only such routes declare a host's access rules.
+
+    The result is empty for a service that is being deleted or is pending removal, because its spec is out of date.
+    """
     return (
         {} if is_leaving(service) else {route.host: route for route in service.spec.endpoint.routes if not route.path}
     )
 
 
 def forward_auth_targets(reader: StoreReader) -> ForwardAuthTargets:
-    """Returns where forward-auth addresses lead, until the state changes."""
+    """Returns a lookup that resolves forward-auth addresses to the services and routes that answer them.
+
+    The lookup caches what it reads, so it is only valid until the state changes.
+    """
     return ForwardAuthTargets(lambda host: claimants(reader, host))
 
 
 def bound_access_rules(
     targets: ForwardAuthTargets, service: Service, rules: AccessRules, earlier: HostAccessRules | None = None
 ) -> HostAccessRules:
-    """Returns a service's access rules with the owner and the route that may answer their forward-auth address."""
+    """Returns a service's access rules in their stored form, with the forward-auth address bound to an owner.
+
+    The binding records which stack or service, and which route path, may answer the forward-auth requests, so that
+    somebody else who later routes that address cannot decide who gets in. It names the owner of the address's current
+    target if that owner is in the service's team or is the administrators. Otherwise it keeps a permitted owner from
+    `earlier`, the host's previous rules, or names the service's own owner.
+    """
     if not rules.forward_auth:
         return HostAccessRules(access_rules=rules)
     bound = HostAccessRules(access_rules=rules, forward_auth_owner=owner_key(service))
@@ -110,7 +137,11 @@ def bound_access_rules(
 
 
 def settle_access_rules(transaction: Transaction) -> None:
-    """Corrects the access rules of the hosts that a transaction has touched."""
+    """Updates services in a transaction so that they agree on the access rules of each affected host.
+
+    The store calls this at the end of every transaction. It also records the access rules that were removed, in case a
+    rollback restores their hosts. The module's docstring says which rules a host gets.
+    """
     originals = transaction.originals(Service)
     if not _changed(transaction, originals) and not transaction.declared_access_rules:
         return
@@ -126,12 +157,14 @@ def _changed(after: StoreReader, originals: Mapping[str, Service | None]) -> dic
 def with_settled_access_rules(
     after: StoreReader, originals: Mapping[str, Service | None], declared: AccessRulesByHost
 ) -> Iterable[Service]:
-    """Returns corrected copies of the services whose access rules are wrong. Each is made when the caller takes it.
+    """Returns corrected copies of the services whose access rules are inconsistent after some writes.
+
+    The copies are made lazily, as the caller iterates.
 
     Args:
-        after: the state with some writes.
-        originals: the written services as they were before, by ID. None for a new one.
-        declared: what a user has declared with these writes.
+        after: the state including the writes.
+        originals: the written services as they were before, by ID. The value is None for a new service.
+        declared: the access rules that a user has declared with these writes, by host.
     """
     changed = _changed(after, originals)
     if not changed and not declared:
@@ -150,7 +183,7 @@ def with_settled_access_rules(
     hosts = _with_dependent_hosts(before, after, hosts, new_owners)
     services = {host: _route_claimants(after, host) for host in hosts}
     concerned |= {service.id: service for group in services.values() for service in group}
-    # Once for each service, which may have hundreds of hosts.
+    # Index the declaring routes once for each service, because a service may have hundreds of hosts.
     routes = {host: (each, route) for each in concerned.values() for host, route in declaring_routes(each).items()}
     rules_by_host = dict(declared)
     targets = forward_auth_targets(after)
@@ -171,13 +204,17 @@ def with_settled_access_rules(
 
 
 def _new_owners(before: StoreReader, services: Iterable[Service]) -> dict[str, str]:
-    """Returns the `owner_key` of each service that has joined a team or a stack, by its earlier one."""
+    """Maps the old `owner_key` to the new one, for each service that has just joined a team or a stack."""
     pairs = ((owner_key(before.get(Service, new.id) or new), owner_key(new)) for new in services)
     return {old: new for old, new in pairs if old != new}
 
 
 def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[str], owners: Iterable[str]) -> set[str]:
-    """Adds the hosts whose forward auth is bound to `owners`, their wildcards, and the protected hosts below those."""
+    """Returns `hosts` plus the other hosts whose access rules may have to change with them.
+
+    It adds the hosts of services whose forward auth is bound to one of `owners`, then the routed wildcard of each host,
+    and then the protected hosts that those wildcards match.
+    """
     found = hosts | {
         host
         for owner in owners
@@ -187,16 +224,18 @@ def _with_dependent_hosts(before: StoreReader, after: StoreReader, hosts: set[st
     found |= {wildcard_of(host) for host in found if _route_claimants(after, wildcard_of(host))}
     for wildcard in list(filter(is_wildcard, found)):
         found |= protected_below(before, wildcard)
-        if not claimants(
-            before, wildcard
-        ):  # it returns, and would serve the hosts whose access rules were removed with it
+        # A wildcard that returns also serves the hosts whose access rules were removed with it.
+        if not claimants(before, wildcard):
             for service in _route_claimants(after, wildcard)[:1]:
                 found.update(host for host in remembered_hosts(before, service) if wildcard_of(host) == wildcard)
     return found
 
 
 def _facts(service: Service | None) -> object:
-    """Returns all that access rules depend on. Most writes change none of it."""
+    """Returns a comparable summary of everything in a service that access rules depend on.
+
+    Most writes leave the summary unchanged, so their access rules need not be recomputed.
+    """
     if service is None:
         return None
     routes = claimed_routes(service)
@@ -214,11 +253,14 @@ def _facts(service: Service | None) -> object:
 def _inherited(
     before: StoreReader, host: str, services: Sequence[Service], new_owners: Mapping[str, str]
 ) -> HostAccessRules | None:
-    """Returns the access rules that a host had, unless the host has passed to another stack."""
+    """Returns the access rules that a host keeps from before the transaction, or None if it keeps none.
+
+    `services` are the services that now claim the host. Nothing is kept if the host has passed to another stack.
+    """
     kept = present_access_rules(before, host, services)
     if kept is None or kept.forward_auth_owner not in new_owners:
         return kept
-    # The forward-auth service has joined a team or a stack, and is still the same service.
+    # The forward-auth service has joined a team or a stack but is still the same service, so the binding follows it.
     owner = new_owners[kept.forward_auth_owner]
     followed = HostAccessRules(
         access_rules=kept.access_rules, forward_auth_owner=owner, forward_auth_route_path=kept.forward_auth_route_path
@@ -227,7 +269,11 @@ def _inherited(
 
 
 def _with_access_rules(service: Service, rules_by_host: AccessRulesByHost, on_wildcard: set[str]) -> Service:
-    """Returns a copy with the access rules of some hosts. `on_wildcard` has those that a wildcard route must serve."""
+    """Returns a copy of a service that has the given access rules for the hosts that it claims.
+
+    `on_wildcard` holds the protected hosts that have no route of their own, and that the services of their wildcard
+    must therefore serve.
+    """
     edited = copy_of(service)
     routed = set() if service.pending_delete else _routed_hosts(service)
     untouched = set(service.wildcard_served_hosts) - rules_by_host.keys()
@@ -242,6 +288,7 @@ def _with_access_rules(service: Service, rules_by_host: AccessRulesByHost, on_wi
             edited.protected_hosts.pop(host, None)
             continue
         edited.protected_hosts[host].CopyFrom(in_force)
-        if host in routes:  # otherwise, the next edit of a restored or pruned spec would declare its old access rules
+        # Update the route too. Otherwise the next edit of a restored or pruned spec would declare its old access rules.
+        if host in routes:
             routes[host].access_rules.CopyFrom(in_force.access_rules)
     return edited

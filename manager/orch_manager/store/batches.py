@@ -1,4 +1,4 @@
-"""Queued writes, and the batches in which they share a log entry."""
+"""The store's queued writes, and the batches that combine several writes into one log entry."""
 
 import asyncio
 import inspect
@@ -15,7 +15,9 @@ from orch_proto.defaults import TRANSACTION_BYTES
 
 
 def finish_transaction(transaction: Transaction, *, reason: str, author: str) -> bytes:
-    """Completes a transaction and returns its serialised changes, which are empty if it has only read.
+    """Settles a transaction's access rules, adds its audit fields and returns its serialised changes.
+
+    The result is empty if the transaction wrote nothing.
 
     Raises:
         TransactionTooLarge: the changes exceed the size limit.
@@ -34,7 +36,7 @@ def finish_transaction(transaction: Transaction, *, reason: str, author: str) ->
 
 @dataclass(slots=True, eq=False)
 class Update:
-    """A queued write function and its eventual result."""
+    """One queued call of `Store.update`: the function to run, and the future that its caller awaits."""
 
     function: Callable[[Transaction], Any]
     reason: str
@@ -48,7 +50,10 @@ class Update:
     is_running: bool = False
 
     def run(self, transaction: Transaction) -> tuple[Any, bytes]:
-        """Runs the function. Returns its result and its serialised changes, which are empty if it only reads."""
+        """Runs the update's function in a transaction, and returns its result and its serialised changes.
+
+        The changes are empty if the function wrote nothing.
+        """
         result = self.function(transaction)
         if inspect.iscoroutine(result):
             result.close()
@@ -56,37 +61,42 @@ class Update:
         return result, finish_transaction(transaction, reason=self.reason, author=self.author)
 
     def resolve(self, result: Any, error: BaseException | None) -> None:
-        """Gives the caller the error, if there is one, or else the result."""
+        """Completes the caller's future with `error`, or with `result` if `error` is None."""
         if error is not None:
             self.fail(error)
         elif not self.done.done():
             self.done.set_result(result)
 
     def fail(self, error: BaseException) -> None:
-        """Gives the caller an error, if it is still waiting."""
+        """Fails the caller's future with an error, unless the future is already done."""
         if not self.done.done():
             self.done.set_exception(error)
 
 
 @dataclass(slots=True)
 class Batch:
-    """Updates that share a log entry."""
+    """A group of store updates whose transactions are committed together in one log entry."""
 
     #: The updates that write, in the same order as `transactions`.
     updates: list[Update] = field(default_factory=list)
-    #: Their serialised changes.
+    #: The serialised changes of each of those updates.
     transactions: list[bytes] = field(default_factory=list)
-    #: The results of read-only updates that saw uncommitted changes. They are delivered after the commit.
+    #: The updates that wrote nothing but may have read this batch's uncommitted changes, each with its result and its
+    #: error. These outcomes are delivered only after the commit.
     deferred_results: list[tuple[Update, Any, Exception | None]] = field(default_factory=list)
     #: The total size of the transactions.
     size_bytes: int = 0
-    #: How many objects they change.
+    #: How many object changes the transactions contain.
     changes: int = 0
-    #: Kind and ID of those objects.
+    #: The kind and ID of each object that the batch writes.
     written: set[tuple[AnyKind, str]] = field(default_factory=set)
 
     def answer(self, update: Update, result: Any, error: Exception | None = None) -> None:
-        """Delivers the outcome of a read-only update, or defers it if it depends on uncommitted changes."""
+        """Delivers the result or error of an update that wrote nothing.
+
+        If the batch already contains changes, the update may have read them, so the delivery is deferred until they are
+        committed.
+        """
         if self.transactions:
             self.deferred_results.append((update, result, error))
         else:

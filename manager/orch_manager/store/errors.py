@@ -1,7 +1,7 @@
 """The errors of the store.
 
-`Store.update` also raises the datastore's proposal errors. After ProposalOutcomeUnknown, the write may have
-been applied. After any other, nothing was written.
+`Store.update` also raises the datastore's proposal errors. After `ProposalOutcomeUnknown`, the write may have been
+applied. After any other error, nothing was written.
 """
 
 
@@ -23,7 +23,7 @@ class ObjectNotFound(TransactionError):
 
 
 class DuplicateId(TransactionError):
-    """An object with this ID exists."""
+    """An object cannot be created because another object of its kind has the same ID."""
 
     def __init__(self, kind: str, object_id: str) -> None:
         super().__init__(f"cannot create {kind} {object_id}: an object with this ID exists; use another ID")
@@ -35,7 +35,7 @@ class NameTaken(TransactionError):
     def __init__(self, kind: str, name: str, existing_id: str) -> None:
         self.kind = kind
         self.name = name
-        #: The ID of that object.
+        #: The ID of the object that has the name.
         self.existing_id = existing_id
         super().__init__(
             f"cannot name a {kind} {name!r}: {kind} {existing_id} has this name; "
@@ -44,7 +44,7 @@ class NameTaken(TransactionError):
 
 
 class VersionConflict(TransactionError):
-    """The object was changed since it was read."""
+    """An update was rejected because the object has changed since the writer read it."""
 
     def __init__(self, kind: str, object_id: str) -> None:
         super().__init__(
@@ -63,7 +63,7 @@ class TransactionTooLarge(TransactionError):
 
 
 class StoreBusy(StoreError):
-    """The write queue is full or did not advance in time. Nothing was written."""
+    """A write was refused because the queue was full or it waited too long there. Nothing was written."""
 
     def __init__(self, why: str) -> None:
         super().__init__(f"cannot write to the store: {why}; nothing was written, try again later")

@@ -1,7 +1,8 @@
-"""Splits a large transaction across several log entries while keeping it atomic.
+"""Splits a large transaction across several log entries (fragments) while keeping it atomic.
 
-Every member collects the fragments and applies the transaction with the last one. Each fragment names the index of its
-predecessor. Any other entry in between, such as a new leader's first write, discards the collected fragments.
+Every member collects the fragments, and applies the transaction when the last fragment arrives. Each fragment names the
+log index of the fragment before it. If any other entry comes in between, such as a new leader's first write, the
+collected fragments are discarded.
 """
 
 import struct
@@ -11,15 +12,17 @@ from orch_consensus.datastore import Applied, Datastore
 from orch_consensus.errors import ProposalOutcomeUnknown
 from orch_proto.defaults import BATCH_BYTES, ENTRY_BYTES, PROPOSAL_TIMEOUT_MS
 
-#: An ordinary entry starts with a length, which is never this large.
+#: The first bytes of a fragment. An ordinary entry starts with a length, which is never this large.
 _MARKER = b"\xff\xff\xff\xff"
-#: The marker, the index of the previous fragment (0 in the first), and whether this is the last.
+#: A fragment's header: the marker, the index of the previous fragment (0 in the first), and whether it is the last.
 _HEADER = struct.Struct(">4sQ?")
 _TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
 
 
 async def propose(datastore: Datastore, data: bytes) -> Applied:
-    """Commits encoded transactions, in fragments if necessary, and returns the outcome of the last entry.
+    """Commits encoded transactions to the log, split into fragments if they are too large for one entry.
+
+    Returns the outcome of the last entry.
 
     Raises:
         ProposalError: see `Datastore.propose`.
@@ -38,18 +41,21 @@ async def propose(datastore: Datastore, data: bytes) -> Applied:
 
 
 class Reassembler:
-    """Joins fragments as they are applied."""
+    """Collects the fragments of a large transaction as their log entries are applied, and joins them."""
 
     def __init__(self, fragments: Sequence[bytes] = ()) -> None:
         #: The fragments received so far. They are replicated state, so snapshots include them.
         self.fragments = tuple(fragments)
 
     def add(self, entry: bytes, last_index: int) -> bytes:
-        """Returns the encoded transactions that an entry completes; empty if there are none.
+        """Takes the next log entry, and returns the encoded transactions that are now ready to be applied.
+
+        An ordinary entry is returned unchanged, and a final fragment returns the joined data. The result is empty for
+        any other fragment, and for a transaction that another entry has interrupted.
 
         Args:
             entry: the data of a log entry.
-            last_index: the index of the entry that the store applied before it.
+            last_index: the index of the previous entry that the store applied.
         """
         collected, self.fragments = self.fragments, ()
         if not entry.startswith(_MARKER):

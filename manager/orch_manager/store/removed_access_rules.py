@@ -1,6 +1,7 @@
-"""Remembers the access rules that were removed, for as long as a rollback could bring their hosts back.
+"""Records a host's removed access rules for as long as a rollback could bring the host back.
 
-The record is on the owner of the host: the stack, or a service that has none.
+A restored host then gets its access rules back, instead of being open to everybody. The record is stored on the host's
+owner, which is the service's stack, or the service itself if it has no stack.
 """
 
 from __future__ import annotations
@@ -21,30 +22,40 @@ def _owner(reader: StoreReader, service: Service) -> Stack | Service | None:
 
 
 def remembered_hosts(reader: StoreReader, service: Service) -> set[str]:
-    """Returns the hosts whose access rules a service's owner remembers."""
+    """Returns the hosts whose removed access rules are on record with a service's stack, or the service."""
     return set((_owner(reader, service) or Service()).removed_access_rules)
 
 
 def last_access_rules(
     reader: StoreReader, service: Service, host: str, *, even_replaced: bool = False
 ) -> HostAccessRules | None:
-    """Returns the access rules that a host last had with a service's owner. See `RemovedAccessRules.is_replaced`."""
+    """Returns the removed access rules that a service's owner has on record for a host, or None.
+
+    The owner is the service's stack, or the service itself. If the host has since been served without these rules
+    (`RemovedAccessRules.is_replaced`), they are only returned with `even_replaced`. The reference to the basic auth
+    secret is cleared if that secret is gone or the service may not use it.
+    """
     removed = (_owner(reader, service) or Service()).removed_access_rules.get(host)
     if removed is None or (removed.is_replaced and not even_replaced):
         return None
     last = deepcopy(removed.last)
     secret = reader.get(Secret, last.access_rules.basic_auth_id)
-    if secret is None or service.team not in ("", secret.team):  # the owner may have joined a team since
+    # The owner may have joined a team since the rules were recorded.
+    if secret is None or service.team not in ("", secret.team):
         last.access_rules.basic_auth_id = ""
     return last
 
 
 def record_removed_access_rules(transaction: Transaction, changed: Mapping[str, Service | None]) -> None:
-    """Updates the records after a transaction's access rules have been settled.
+    """Updates the record of removed access rules on each stack or service that a transaction affects.
+
+    It adds the hosts that have lost their access rules, and drops the hosts that are protected again or that no
+    rollback can restore. Call it after the transaction's access rules have been settled.
 
     Args:
-        transaction: has the services as they are now.
-        changed: the services whose routes or access rules have changed, as they were before, by ID. None for a new one.
+        transaction: contains the services as they are now.
+        changed: the services whose routes or access rules have changed, as they were before, by ID. The value is None
+            for a new service.
     """
     owners: dict[str, Stack | Service] = {}
     earlier: dict[str, dict[str, HostAccessRules]] = {}

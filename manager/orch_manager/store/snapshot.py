@@ -1,6 +1,7 @@
-"""The store's snapshot format: a StoreSnapshotHeader and then every object, each with a four-byte length prefix.
+"""Reads and writes snapshots of the store.
 
-Tasks come last and are records as in the log, without what they share with their services.
+A snapshot is a StoreSnapshotHeader followed by every object, each with a four-byte length prefix. Tasks come last. They
+are encoded like log records, without the fields that they share with their services.
 """
 
 import struct
@@ -18,16 +19,17 @@ from orch_proto.defaults import TRANSACTION_BYTES
 from orch_proto.objects_pb2 import Object, Service, StoreChange, StoreSnapshotHeader, Task
 
 _LENGTH = struct.Struct(">I")
-#: Neither an object nor the header's fragments can be larger than a transaction.
+#: The largest valid length in a snapshot. Neither an object nor the fragments in the header can be larger than a
+#: transaction.
 _MAX_OBJECT_BYTES = TRANSACTION_BYTES
 
 
 def snapshot_writer(
     state: State, applied_index: int, fragments: Sequence[bytes] = (), *, retired: bool = False
 ) -> Callable[[BinaryIO], None]:
-    """Captures the current state and returns a function that writes it, possibly in another thread.
+    """Captures the store's current objects, and returns a function that writes them as a snapshot.
 
-    Stored objects are immutable, so a list of them is a consistent view.
+    The function may run in another thread. Stored objects are immutable, so a list of them is a consistent view.
     """
     cluster = cluster_of(state)
     tasks = state.all(Task)
@@ -57,11 +59,11 @@ def snapshot_writer(
 def read_snapshot(
     stream: BinaryIO, check_schema: SchemaCheck = accept_any_schema
 ) -> tuple[StoreSnapshotHeader, Sequence[StoreObject]]:
-    """Reads the header and objects of a snapshot.
+    """Reads a snapshot of the store, and returns its header and all its objects.
 
     Raises:
-        SnapshotUnreadable: it is incomplete or was written by a newer version.
-        StateUnsupported: `check_schema` has refused it.
+        SnapshotUnreadable: the snapshot is incomplete or was written by a newer version.
+        StateUnsupported: `check_schema` has refused the snapshot's schema version.
     """
     try:
         header = StoreSnapshotHeader.FromString(_take(stream))

@@ -26,21 +26,22 @@ class StoreReader(Protocol):
 
 
 def cluster_of(reader: StoreReader) -> Cluster:
-    """Returns the cluster, or an empty one before it has been created."""
+    """Returns the store's `Cluster` object, or an empty `Cluster` if it has not been created yet."""
     return next(iter(reader.all(Cluster)), None) or Cluster()
 
 
 class Table:
-    """The objects of one kind, by ID and by each index."""
+    """An in-memory table of the objects of one kind, which can be looked up by ID or through an index."""
 
     def __init__(self, kind: AnyKind) -> None:
         self.kind = kind
         self.objects: dict[str, Any] = {}
         self._schema = SCHEMA[kind]
-        #: The IDs under each key, in order. An update that keeps its keys does not touch them.
+        #: Maps index name and key to the object IDs, in insertion order. An update that keeps an object's keys does not
+        #: change this order.
         self._indexes: dict[str, dict[object, dict[str, None]]] = {name: {} for name in self._schema.indexes}
         self._key_functions = tuple(self._schema.indexes.values())
-        #: The keys of each object in each index.
+        #: Each object's current keys, by object ID, with one item for each index.
         self._keys: dict[str, tuple[Keys, ...]] = {}
         self._no_keys: tuple[Keys, ...] = ((),) * len(self._indexes)
 
@@ -71,7 +72,9 @@ class Table:
         return cast("StoreObject | None", old)
 
     def under(self, index: str, key: object) -> dict[str, None]:
-        """Returns the IDs of the objects with an index key. The result must not be modified.
+        """Returns the IDs of the objects that an index lists under a key, as the keys of a dict.
+
+        The result must not be modified.
 
         Raises:
             UnknownIndex: the kind has no such index.
@@ -82,7 +85,7 @@ class Table:
         return by_key.get(key, _NOTHING)
 
     def find(self, keys: dict[str, object]) -> list[Any]:
-        """Returns the objects that match every key."""
+        """Returns the objects that match all of `keys`, which maps index names to the key to look up."""
         ids, *others = sorted([self.under(index, key) for index, key in keys.items()], key=len)
         if others:
             ids = {item_id: None for item_id in ids if all(item_id in other for other in others)}
@@ -115,7 +118,7 @@ class State:
         return self.tables[kind].objects.get(object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """Returns the objects that match every key."""
+        """Returns the objects of a kind that match every key. Each keyword names an index."""
         return self.tables[kind].find(keys) if keys else self.all(kind)
 
     def all(self, kind: type[T]) -> list[T]:
@@ -142,7 +145,7 @@ class State:
         return {kind: len(self.tables[kind].objects) for kind in KINDS}
 
     def check_unmodified(self, kinds: Iterable[Kind] = KINDS) -> None:
-        """Checks for in-place changes. Does nothing unless `verify` is set.
+        """Checks that no stored object was modified in place. Does nothing unless `verify` is set.
 
         Raises:
             ObjectMutated: an object was modified in place.

@@ -13,17 +13,20 @@ from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 
 R = TypeVar("R")
-#: The threads share one core. Several of them only keep a slow request from delaying the others for its whole length.
+#: The size of each thread pool. The threads share one core, so having several adds no throughput. It only keeps a slow
+#: request from delaying the other requests until it ends.
 _THREADS = 8
 
 
 class FrozenState(PendingState):
-    """The state at one index. Nothing is copied: an overlay keeps the old version of whatever changes afterwards.
+    """A read-only view of the store at one log index, which worker threads read while the store changes.
+
+    Nothing is copied. Instead, an overlay keeps the old version of each object that changes afterwards.
 
     Args:
         state: the live state.
-        index: its log index.
-        lock: held while the live state changes.
+        index: the log index of the live state at this moment.
+        lock: the lock that is held while the live state changes.
     """
 
     def __init__(self, state: State, index: int, lock: threading.Lock) -> None:
@@ -37,7 +40,7 @@ class FrozenState(PendingState):
             return super().get(kind, object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """Returns the objects that match every key."""
+        """Returns the objects of a kind that matched every index key at the frozen log index."""
         with self._lock:
             found = self._base.find(kind, **keys)
             own = self._overrides.get(kind)
@@ -45,19 +48,26 @@ class FrozenState(PendingState):
                 return found
             hidden = set(own.items)
             earlier = own.find(keys)
-        # A write waits for the lock on the event loop, so the slow part runs without it.
+        # Filter outside the lock, because a write that waits for the lock blocks the event loop.
         return [item for item in found if item.id not in hidden] + earlier
 
     def hide(self, events: Iterable[Event]) -> None:
-        """Hides changes to the live state. The caller holds the lock."""
+        """Keeps this view unchanged by saving the old versions of objects that changed in the live state.
+
+        The caller must hold the lock.
+        """
         for event in events:
-            # Only the first change of an object has its version at the frozen index.
+            # Only an object's first change carries the version that it had at the frozen index.
             if not self.overrides(event.kind, event.object_id):
                 self.set(event.kind, event.object_id, event.old)
 
 
 class ThreadPools:
-    """Threads of which each owner uses one at a time. Work without an owner has its own threads and does not wait."""
+    """The store's worker threads, shared fairly: each owner (requester) can use only one at a time.
+
+    Work without an owner comes from trusted callers. It runs in a separate pool, and so never waits for an owner's
+    work.
+    """
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(_THREADS, "store")
@@ -65,7 +75,11 @@ class ThreadPools:
         self._owner_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self, owner: str, function: Callable[[], R]) -> R:
-        """Runs a function after the owner's earlier ones. Cancelling the caller does not release its lock early."""
+        """Runs a function in a worker thread once the owner's earlier functions have ended, and returns its result.
+
+        If the caller is cancelled, the owner's next function still waits until this function has ended. An empty owner
+        uses the reserved pool without waiting.
+        """
         if not owner:
             return await asyncio.get_running_loop().run_in_executor(self._reserved, call_for_future, function)
         owner_lock = self._owner_locks.setdefault(owner, asyncio.Lock())
@@ -76,7 +90,10 @@ class ThreadPools:
 
 
 def call_for_future(function: Callable[[], R]) -> R:
-    """Calls a function whose outcome goes to a future. A future refuses StopIteration, and would never be done."""
+    """Calls a function and returns its result, converting a StopIteration into a RuntimeError.
+
+    The outcome is meant for an asyncio future, which rejects StopIteration and would then never complete.
+    """
     try:
         return function()
     except StopIteration as error:

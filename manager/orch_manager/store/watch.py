@@ -25,15 +25,16 @@ class Resync:
     index: int
 
 
-#: One entry can change thousands of objects. A watcher lets other tasks run after this many.
+#: How many events a watcher handles before it yields to other asyncio tasks. A single log entry can change thousands of
+#: objects.
 EVENTS_PER_ITERATION = 100
 
 
 class Watch(AsyncIterator[Event | Resync]):
-    """An ordered stream of events that ends when it is closed or the store stops.
+    """An ordered stream of the store's change events, which ends when it is closed or the store stops.
 
-    Use it as a context manager, or call `close`. State read after a `Resync` may already include later events; compare
-    object versions to detect that.
+    Use it as a context manager, or call `close`. If the watcher falls too far behind, it gets a `Resync` and must read
+    the state again. That read may already include later events; compare object versions to detect that.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class Watch(AsyncIterator[Event | Resync]):
     def drain(self, limit: int | None = None) -> list[Event | Resync]:
         """Removes and returns the queued events, or the first `limit` of them, without waiting."""
         events: list[Event | Resync] = []
-        with suppress(IndexError):  # the event loop may clear the queue while another thread is here
+        with suppress(IndexError):  # The event loop may clear the queue while another thread drains it.
             while len(events) != limit:
                 events.append(self._queue.popleft())
         return events
@@ -95,7 +96,7 @@ class Watch(AsyncIterator[Event | Resync]):
             matching = list(filter(self._predicate, matching))
         if not matching:
             return
-        # A watcher that has not resynchronised yet will see these events in its next read.
+        # If a `Resync` is still unread, the watcher will see these changes when it reads the state again.
         is_behind = len(self._queue) == 1 and isinstance(self._queue[0], Resync)
         if is_behind or len(self._queue) + len(matching) > self._queue_events:
             self.resync(matching[-1].index)
@@ -104,7 +105,7 @@ class Watch(AsyncIterator[Event | Resync]):
             self._wake.set()
 
     def resync(self, index: int) -> None:
-        """Replaces the queued events with a `Resync`. Called by the feed."""
+        """Replaces the queued events with a `Resync`, which tells the watcher to read the state again."""
         self._queue.clear()
         self._queue.append(Resync(index))
         self._wake.set()
@@ -121,7 +122,7 @@ class ChangeSignal:
         self.closed = False
 
     def take(self) -> frozenset[Kind]:
-        """Returns the kinds that changed since the last call."""
+        """Returns the kinds of object that have changed since the last call, and resets the signal."""
         changed = frozenset(self._changed)
         self._changed.clear()
         self._wake.clear()
@@ -145,14 +146,14 @@ class ChangeSignal:
         self._wake.set()
 
     def notify(self, kinds: Iterable[Kind]) -> None:
-        """Records the kinds that changed. Called by the feed."""
+        """Records that objects of these kinds changed, and wakes the waiter if it subscribed to any of them."""
         if relevant := self._kinds.intersection(kinds):
             self._changed.update(relevant)
             self._wake.set()
 
 
 class ChangeFeed:
-    """The publisher of committed events to watches and signals."""
+    """Distributes the store's committed change events to all open watches and signals."""
 
     def __init__(self) -> None:
         self.watches: set[Watch] = set()
@@ -176,7 +177,7 @@ class ChangeFeed:
         return signal
 
     def publish(self, events: Sequence[Event]) -> None:
-        """Publishes the events of one log entry."""
+        """Delivers the change events of one log entry to all watches and signals."""
         for watch in self.watches:
             watch.offer(events)
         if self.signals:

@@ -1,4 +1,4 @@
-"""Tracks whether the current call has written to the store."""
+"""Tracks whether the API call that is being handled has committed a write to the store."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Writes:
-    """The write activity of one call."""
+    """The flag through which `observed_writes` reports whether a call has written to the store."""
 
     #: Whether any write was committed.
     any: bool = False
@@ -19,7 +19,10 @@ _current_writes: ContextVar[Writes | None] = ContextVar("writes", default=None)
 
 @contextmanager
 def observed_writes() -> Iterator[Writes]:
-    """Tracks the writes of this context and of the asyncio tasks that it spawns."""
+    """Yields a flag that is set when the code inside the context commits a write to the store.
+
+    Writes by the asyncio tasks that this code spawns count too.
+    """
     writes = Writes()
     token = _current_writes.set(writes)
     try:
@@ -29,7 +32,7 @@ def observed_writes() -> Iterator[Writes]:
 
 
 def record_write() -> None:
-    """Records a write in the current context."""
+    """Sets the flag of the enclosing `observed_writes`, if any, to show that a write was committed."""
     writes = _current_writes.get()
     if writes is not None:
         writes.any = True

@@ -7,7 +7,7 @@ _MIB = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class CoreConfig:
-    """Limits and timers. A tick is one call to `RaftNode.tick`."""
+    """The limits and timers of the Raft core. Times are in ticks, which are calls to `RaftNode.tick`."""
 
     #: ID of this member. Must be positive.
     raft_id: int
@@ -28,7 +28,7 @@ class CoreConfig:
     max_apply_bytes: int = 4 * _MIB
     #: Maximum number of reads awaiting confirmation.
     max_waiting_reads: int = 4096
-    #: Entry data in memory above which the entries covered by the snapshot are evicted.
+    #: How much entry data the log may hold in memory before the entries that the snapshot covers are evicted.
     memory_bytes: int = 64 * _MIB
     #: How far a learner may lag behind the leader and still be promoted.
     promotion_lag_entries: int = 1024

@@ -49,12 +49,18 @@ def receive(state: MemberState, message: Message) -> None:
 
 
 def _is_transfer_from_leader(state: MemberState, message: Message) -> bool:
-    """Returns whether the message is a transfer from the leader, which is valid even after its removal."""
+    """Returns whether a message is the current leader's request that this member take over the leadership.
+
+    Such a request is valid even if the leader has just been removed from the cluster.
+    """
     return message.kind is MessageKind.TIMEOUT_NOW and message.sender == state.leader_id
 
 
 def _handle_term(state: MemberState, message: Message) -> bool:
-    """Handles a message from a different term and returns whether it should still be dispatched."""
+    """Handles a message from a different term, and returns whether it should still be dispatched.
+
+    A message from an older term is dropped. A newer term usually makes this member a follower in that term.
+    """
     if message.term < state.term:
         _reply_to_stale(state, message)
         return False
@@ -62,7 +68,7 @@ def _handle_term(state: MemberState, message: Message) -> bool:
     # A member that was cut off or removed must not depose a working leader (thesis, section 4.2.3).
     if kind in _VOTE_REQUESTS and election.holds_lease(state) and not message.transfer:
         return False
-    # These carry the term of a proposed election, which nobody has entered yet.
+    # Pre-votes carry the term of a proposed election that nobody has started yet, so that term is not adopted.
     is_pre_vote = kind is MessageKind.PRE_VOTE or (kind is MessageKind.PRE_VOTE_RESPONSE and not message.reject)
     if not is_pre_vote:
         become_follower(state, message.term, message.sender if kind in _FROM_LEADER else NO_MEMBER)
@@ -93,7 +99,11 @@ def _dispatch(state: MemberState, message: Message) -> None:
 
 
 def _follow_leader(state: MemberState, leader_id: int) -> None:
-    """Follows the leader of the current term, which must be unique (Raft paper, figure 3, Election Safety)."""
+    """Makes this member a follower of the current term's leader, and resets its election timer.
+
+    Raises:
+        SafetyViolation: The term already has another leader (Raft paper, figure 3, Election Safety).
+    """
     if state.is_leader or (state.leader_id not in {NO_MEMBER, leader_id}):
         raise SafetyViolation(f"{state.leader_id:x} and {leader_id:x} are both leaders in term {state.term}")
     if state.role is not Role.FOLLOWER or state.leader_id == NO_MEMBER:

@@ -1,9 +1,11 @@
 """Leader election (Raft paper, sections 5.2 and 5.4.1).
 
-Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3).
+Includes pre-vote (thesis, section 9.6) and the leader lease (thesis, section 4.2.3), during which a follower that has
+recently heard from the leader ignores vote requests.
 
-A follower that suspects that the leader has exited gives up its lease and campaigns early. The others keep theirs until
-they suspect it too, so a minority cannot depose a living leader. See docs/decisions/0061-fast-failover.md.
+A follower that suspects that the leader has exited gives up its lease and campaigns early. The other followers keep
+their leases until they suspect the exit too, so a minority cannot depose a live leader. See
+docs/decisions/0061-fast-failover.md.
 """
 
 from orch_consensus.datastore import Role
@@ -12,7 +14,8 @@ from orch_raft.core.roles import become_candidate, become_follower, become_leade
 from orch_raft.core.state import MemberState, Suspicion
 
 _RESPONSES = {MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_RESPONSE, MessageKind.VOTE: MessageKind.VOTE_RESPONSE}
-#: Ticks between the turns of members that suspect the leader. Their clocks are out of phase by up to one tick.
+#: The delay between the campaigns of successive voters that suspect the leader has exited. It allows for their clocks
+#: being out of phase by up to one tick.
 _TURN_TICKS = 2
 
 
@@ -20,13 +23,17 @@ def tick(state: MemberState) -> None:
     """Advances the election timer and campaigns when it expires."""
     state.election_elapsed += 1
     if state.suspect_id and state.leader_id and state.election_elapsed >= 2 * state.config.heartbeat_ticks:
-        # What arrived after the report was sent before the exit.
+        # The suspected leader is silent again, so any message that arrived after the report was sent before its exit.
         become_follower(state, state.term, NO_MEMBER)
     _campaign_if_due(state)
 
 
 def suspect_leader(state: MemberState, raft_id: int) -> None:
-    """Stops following a leader whose process seems to have ended, until its next message."""
+    """Reacts to a report that the leader's process has exited: stops following it, and campaigns early.
+
+    The report is ignored unless `raft_id` is the current leader. This member follows the leader again if another
+    message from it arrives.
+    """
     if raft_id == state.leader_id and not state.is_leader:
         state.suspicion = Suspicion(raft_id, state.term, state.now + state.config.election_ticks)
         become_follower(state, state.term, NO_MEMBER)
@@ -34,14 +41,19 @@ def suspect_leader(state: MemberState, raft_id: int) -> None:
 
 
 def _is_taking_turns(state: MemberState) -> bool:
-    """Returns whether this member campaigns in order of rank, which splits fewer votes than a short timeout."""
+    """Returns whether this member suspects that the leader has exited, and so campaigns on a fixed schedule.
+
+    Such members campaign one after another in the order of their IDs, which causes fewer split votes than short random
+    timeouts would.
+    """
     return state.suspect_id != NO_MEMBER and state.leader_id == NO_MEMBER
 
 
 def _campaign_if_due(state: MemberState) -> None:
     timeout = state.election_timeout
     if _is_taking_turns(state):
-        # The first in rank asks at every tick, because the others ignore it until they have noticed the exit.
+        # The voter with the lowest ID campaigns at every tick, because the other voters ignore it until they have
+        # noticed the exit.
         timeout = _TURN_TICKS * sum(voter_id < state.raft_id for voter_id in state.voter_ids - {state.suspect_id})
     if state.election_elapsed >= timeout:
         state.reset_election_timer()
@@ -71,7 +83,7 @@ def start_election(state: MemberState, *, transferred: bool = False) -> None:
 
 
 def own_vote_persisted(state: MemberState) -> None:
-    """Counts the candidate's own vote, now that a crash can no longer erase it."""
+    """Counts a candidate's vote for itself, once that vote is on disk and a crash can no longer erase it."""
     if state.role is Role.CANDIDATE and state.raft_id not in state.votes:
         state.votes[state.raft_id] = True
         _tally_votes(state)
@@ -132,7 +144,11 @@ def handle_request(state: MemberState, message: Message) -> None:
 
 
 def _adjust_turn(state: MemberState, *, granted: bool) -> None:
-    """Makes way for a pre-candidate that can win, or moves up one turn because its log is behind."""
+    """Reschedules this member's early campaign after it has answered another member's pre-vote request.
+
+    If it granted the pre-vote, the other member can win, so this member abandons its own campaign and restarts its
+    wait. If it refused because the other member's log is behind, it campaigns one place earlier in the order.
+    """
     if granted:
         become_follower(state, state.term, NO_MEMBER)
     else:
@@ -141,7 +157,7 @@ def _adjust_turn(state: MemberState, *, granted: bool) -> None:
 
 
 def handle_response(state: MemberState, message: Message) -> None:
-    """Counts a vote if it belongs to the current campaign."""
+    """Counts a response to a vote or pre-vote request, if it belongs to this member's current campaign."""
     if message.kind is MessageKind.PRE_VOTE_RESPONSE:
         if state.role is not Role.PRE_CANDIDATE or (not message.reject and message.term != state.term + 1):
             return
@@ -162,7 +178,11 @@ def _lost(state: MemberState) -> bool:
 
 
 def _tally_votes(state: MemberState) -> None:
-    """Changes role once the vote is won or lost. Only voters count."""
+    """Counts the votes, and changes this member's role if its campaign is won or lost.
+
+    A pre-candidate that wins starts the real election, a candidate that wins becomes the leader, and a loser becomes a
+    follower. Only the votes of voters count.
+    """
     if _won(state):
         if state.role is Role.PRE_CANDIDATE:
             start_election(state)

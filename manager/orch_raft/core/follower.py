@@ -6,7 +6,10 @@ from orch_raft.core.state import MemberState
 
 
 def handle_append(state: MemberState, message: Message) -> None:
-    """Appends the leader's entries if the previous entry matches, or rejects them with a hint."""
+    """Handles an APPEND: stores the leader's entries if the entry before them matches the local log.
+
+    Otherwise it rejects the entries, with a hint at the last index where the two logs may match.
+    """
     log = state.log
     if message.index < log.commit:
         # Committed entries match the log of every leader.
@@ -37,9 +40,9 @@ def handle_append(state: MemberState, message: Message) -> None:
 
 
 def _accept(state: MemberState, leader_id: int, index: int) -> None:
-    """Queues an acknowledgement for after the sync.
+    """Queues an acknowledgement to the leader of all entries through `index`, to be sent after the sync.
 
-    Acknowledgements are cumulative, so it replaces the previous one.
+    Acknowledgements are cumulative, so this one replaces an earlier acknowledgement that is last in the queue.
     """
     after_sync = state.outbox.after_sync
     if after_sync:
@@ -55,7 +58,10 @@ def _accept(state: MemberState, leader_id: int, index: int) -> None:
 
 
 def handle_heartbeat(state: MemberState, message: Message) -> None:
-    """Adopts the commit index, which the leader has capped at this follower's match index."""
+    """Handles a heartbeat: advances the commit index and responds to the leader.
+
+    The leader has capped the commit index at this follower's match index, so it is safe to adopt.
+    """
     state.log.commit_to(message.commit)
     state.send(
         Message(MessageKind.HEARTBEAT_RESPONSE, state.raft_id, message.sender, state.term, context=message.context)
@@ -63,7 +69,10 @@ def handle_heartbeat(state: MemberState, message: Message) -> None:
 
 
 def handle_snapshot(state: MemberState, message: Message) -> None:
-    """Installs a snapshot if it is ahead of the local commit index."""
+    """Handles a snapshot from the leader: replaces the log with it if necessary, and acknowledges it.
+
+    The snapshot is only installed if it is ahead of the commit index and the log does not contain its last entry.
+    """
     meta = message.snapshot
     if meta is None:
         return

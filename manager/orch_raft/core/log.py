@@ -10,7 +10,7 @@ from orch_raft.core.ready import Recovered
 
 
 class RaftLog:
-    """The log entries and the persisted, commit and applied indexes."""
+    """A member's Raft log in memory, with the indexes up to which it is persisted, committed and applied."""
 
     def __init__(self, recovered: Recovered, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
@@ -19,7 +19,7 @@ class RaftLog:
         self._entries: list[Entry] = []
         #: Cumulative data size in bytes for each element of `_entries`, from an arbitrary origin.
         self._ends: list[int] = []
-        #: The base is the entry just before the first one in memory.
+        #: The index, term and cumulative size of the base, which is the entry just before the first entry in memory.
         self._base_index = recovered.snapshot.index
         self._base_term = recovered.snapshot.term
         self._base_end = 0
@@ -35,7 +35,7 @@ class RaftLog:
         self._slice_cache: tuple[int, int, Sequence[Entry]] = (0, 0, ())
 
     def _load_recovered(self, entries: Sequence[Entry]) -> None:
-        """Loads the recovered entries after checking them against the snapshot."""
+        """Loads the entries that were read from disk, or raises ValueError if they do not fit the snapshot."""
         snapshot = self.snapshot
         if not entries or entries[-1].index < snapshot.index:
             return
@@ -102,7 +102,10 @@ class RaftLog:
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def slice(self, first_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Returns up to `max_bytes` of entries, but at least one unless `first_index` has been compacted."""
+        """Returns up to `max_bytes` of consecutive entries from `first_index`, but at least one entry.
+
+        The result is empty if `first_index` has been compacted.
+        """
         position = first_index - self._base_index - 1
         if position < 0:
             return ()
@@ -119,8 +122,9 @@ class RaftLog:
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """Returns the index and term of the last entry at or before `index` whose term is at most `term`.
 
-        A log that has `term` at `index` cannot match this one beyond that entry, so one round trip skips a whole term
-        (Raft paper, end of section 5.3). The returned term is 0 if the entry has been compacted.
+        Another log that has `term` at `index` cannot match this log beyond that entry, so the leader can skip a whole
+        term of conflicting entries in one round trip (Raft paper, end of section 5.3). The returned term is 0 if the
+        entry has been compacted.
         """
         while index > 0:
             own_term = self.term(index)
@@ -207,7 +211,10 @@ class RaftLog:
         return self._persisting < self.last_index
 
     def take_committed(self, max_bytes: int) -> Sequence[Entry]:
-        """Returns up to `max_bytes` of newly committed entries, but at least one. Each is returned once."""
+        """Returns the next committed entries to apply: up to `max_bytes`, but at least one entry.
+
+        Each entry is returned only once.
+        """
         position = self._applying - self._base_index
         end = bisect_right(self._ends, self.end_bytes(self._applying) + max_bytes, position)
         end = min(max(end, position + 1), self.commit - self._base_index)
@@ -225,20 +232,20 @@ class RaftLog:
             self.persisted = index
 
     def applied_to(self, index: int) -> None:
-        """Marks the log as applied through `index` and evicts old entries from memory."""
+        """Marks the log as applied through `index`, and evicts old entries if it uses too much memory."""
         self.applied = max(self.applied, index)
         if self.membership_indexes and self.membership_indexes[0] <= index:
             self.membership_indexes = [position for position in self.membership_indexes if position > index]
         if self._ends and self._ends[-1] - self._base_end > self._memory_bytes:
-            # A follower can only get evicted entries through the snapshot.
+            # Evict only what the snapshot covers, because a follower can get evicted entries only through the snapshot.
             self._evict(self.snapshot.index)
 
     def compacted(self, first_index: int) -> None:
-        """Records that the log on disk now starts at `first_index`."""
+        """Evicts the entries before `first_index` from memory, after they were removed from the log on disk."""
         self._evict(min(first_index - 1, self.snapshot.index))
 
     def _evict(self, through_index: int) -> None:
-        """Evicts entries from memory, provided that they are applied and persisted."""
+        """Evicts the entries up to `through_index` from memory, except any not yet applied or persisted."""
         count = min(through_index, self.applied, self.persisted) - self._base_index
         if count <= 0:
             return

@@ -83,11 +83,14 @@ class RaftNode:
             election.tick(state)
 
     def step(self, message: Message) -> None:
-        """Processes a message from an authenticated sender."""
+        """Processes an incoming Raft message. The caller must have authenticated its sender."""
         receive(self._state, message)
 
     def persisted(self, ready: Ready) -> None:
-        """Records that this Ready and all earlier ones are durable. For a batch, pass only the last one."""
+        """Records that a Ready and all earlier Readys are on disk, which may commit entries or count a vote.
+
+        If several Readys were written in one batch, pass only the last.
+        """
         state = self._state
         state.log.persisted_to(ready.last_index, ready.last_term)
         if state.is_leader:
@@ -104,7 +107,10 @@ class RaftNode:
         reconfiguration.apply_up_to(self._state, index)
 
     def snapshot_persisted(self, meta: SnapshotMeta) -> None:
-        """Records that the snapshot of a Ready is durable and has been loaded into the state machine."""
+        """Records that the snapshot in a Ready is durable and has been loaded into the state machine.
+
+        The entries after the snapshot can then be applied.
+        """
         state = self._state
         state.log.applied_to(meta.index)
         if meta.index == state.installing:
@@ -116,25 +122,34 @@ class RaftNode:
             self._state.log.snapshot = meta
 
     def compacted(self, first_index: int) -> None:
-        """Records that the log on disk now starts at `first_index`. A durable snapshot must cover the rest."""
+        """Records that the log on disk now starts at `first_index`, so earlier entries can leave memory.
+
+        A durable snapshot must cover the earlier entries.
+        """
         self._state.log.compacted(first_index)
 
     def report_unreachable(self, raft_id: int) -> None:
-        """Reports that messages to a member were dropped."""
+        """Tells the core that messages to a member were dropped, so that a leader probes that member again."""
         replication.report_unreachable(self._state, raft_id)
 
     def report_exit(self, raft_id: int) -> None:
-        """Reports that a member's process seems to have ended. A false report is harmless."""
+        """Tells the core that a member's process seems to have exited.
+
+        If that member is the leader, this member campaigns early. A false report is harmless.
+        """
         election.suspect_leader(self._state, raft_id)
 
     def report_snapshot(self, raft_id: int, *, ok: bool) -> None:
-        """Reports whether a snapshot was delivered. Must be called once per SNAPSHOT message."""
+        """Tells the core whether a snapshot reached a member. Must be called once per SNAPSHOT message."""
         replication.report_snapshot(self._state, raft_id, ok=ok)
 
     # ---- requests --------------------------------------------------------------------------------
 
     def propose(self, data: Sequence[bytes]) -> Proposed | Refused:
-        """Appends all of the commands to the log, or none. Most of the cost is per call, so batch them."""
+        """Appends commands to the leader's log, and returns their position or why they were refused.
+
+        Either all of the commands are appended, or none. Most of the cost is per call, so batch them.
+        """
         return replication.propose(self._state, data)
 
     def propose_membership(self, change: MembershipChange) -> Proposed | Refused:
@@ -154,7 +169,7 @@ class RaftNode:
         return transfer.start(self._state, raft_id)
 
     def campaign(self) -> None:
-        """Campaigns immediately, as if the election timer had expired."""
+        """Starts an election immediately, as if the election timer had expired."""
         if election.may_campaign(self._state):
             election.campaign(self._state)
 

@@ -19,7 +19,7 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """The replication progress of a follower, a learner or the leader itself."""
+    """The leader's record of how much of the log one member has. The leader also keeps one for itself."""
 
     __slots__ = (
         "commit_sent",
@@ -61,12 +61,12 @@ class Progress:
         self.inflight.clear()
 
     def become_probe(self, next_index: int | None = None) -> None:
-        """Starts probing for the match index."""
+        """Switches to PROBE, which sends one APPEND at a time to find where the member's log matches."""
         self._enter(ProgressState.PROBE)
         self.next_index = max(self.match + 1, next_index or 0)
 
     def become_replicate(self) -> None:
-        """Starts pipelining after the match index."""
+        """Switches to REPLICATE, which pipelines APPENDs starting after the match index."""
         self._enter(ProgressState.REPLICATE)
         self.next_index = self.match + 1
 
@@ -85,7 +85,10 @@ class Progress:
             self.probe_sent = True
 
     def accepted(self, index: int) -> bool:
-        """Handles an acknowledgement of `index` and returns whether the match index advanced."""
+        """Records that the member has acknowledged the log through `index`.
+
+        Returns whether the match index advanced.
+        """
         inflight = self.inflight
         while inflight and inflight[0] <= index:
             inflight.popleft()
@@ -96,10 +99,11 @@ class Progress:
         return True
 
     def refused(self, index: int, hint_index: int) -> bool:
-        """Handles the rejection of the APPEND after `index` by lowering `next_index`.
+        """Lowers `next_index` after the member rejected the APPEND whose entries follow `index`.
 
         Returns:
-            False if the rejection is stale: it is not for the latest probe, or the entry has since matched.
+            False if the rejection is stale and was ignored: it is not for the latest probe, or the entry has since
+            matched. True otherwise.
         """
         if self.state is ProgressState.REPLICATE:
             if index <= self.match:

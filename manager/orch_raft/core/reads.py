@@ -12,22 +12,28 @@ from orch_raft.core.state import MemberState, ReadRequest
 
 
 def has_room(state: MemberState) -> bool:
-    """Returns whether the queue can take another read."""
+    """Returns whether the leader's queue of ReadIndex requests can take another request."""
     return len(state.reads.waiting) + len(state.reads.confirming) < state.config.max_waiting_reads
 
 
 def enqueue(state: MemberState, context: bytes, reader_id: int) -> None:
-    """Queues a read for the next round."""
+    """Queues a ReadIndex request on the leader for the next round of confirming heartbeats."""
     state.reads.waiting.append(ReadRequest(context, reader_id))
 
 
 def may_start_round(state: MemberState) -> bool:
-    """Returns whether a round can start. A new leader must first commit an entry of its own term."""
+    """Returns whether the leader can start a round of heartbeats to confirm the queued reads.
+
+    Only one round runs at a time, and a new leader must first commit an entry of its own term.
+    """
     return state.is_leader and bool(state.reads.waiting) and not state.reads.confirming and state.has_committed_in_term
 
 
 def start_round(state: MemberState) -> None:
-    """Starts a round for all queued reads. The caller must then send heartbeats."""
+    """Starts a read round for all queued reads, with the current commit index as their read index.
+
+    The caller must then send the heartbeats that confirm the round.
+    """
     queue = state.reads
     queue.confirming, queue.waiting = queue.waiting, []
     queue.round += 1
@@ -36,12 +42,12 @@ def start_round(state: MemberState) -> None:
 
 
 def round_context(state: MemberState) -> bytes:
-    """Returns the heartbeat context of the current round, or empty bytes if there is none."""
+    """Returns the current read round's number, encoded for a heartbeat, or b"" if no round is running."""
     return state.reads.round.to_bytes(8, "big") if state.reads.confirming else b""
 
 
 def confirm(state: MemberState) -> None:
-    """Completes the current round if a majority of voters has confirmed it."""
+    """Answers the reads of the current round with its read index, if a majority of voters confirmed it."""
     queue = state.reads
     if not queue.confirming:
         return
@@ -65,7 +71,10 @@ def confirm(state: MemberState) -> None:
 
 
 def request_index(state: MemberState, context: bytes) -> Refused | None:
-    """Requests a read index for a local read."""
+    """Requests a read index for a read on this member, or returns why the request was refused.
+
+    The leader queues the request, and a follower forwards it to the leader.
+    """
     if state.is_leader:
         if not has_room(state):
             return Refused(RefusalReason.TOO_MANY_READS)
@@ -78,7 +87,7 @@ def request_index(state: MemberState, context: bytes) -> Refused | None:
 
 
 def handle_request(state: MemberState, message: Message) -> None:
-    """Handles a ReadIndex request from another member."""
+    """Queues another member's ReadIndex request, or refuses it if this is not the leader or is overloaded."""
     if state.is_leader and has_room(state):
         enqueue(state, message.context, message.sender)
     else:
@@ -86,7 +95,7 @@ def handle_request(state: MemberState, message: Message) -> None:
 
 
 def handle_response(state: MemberState, message: Message) -> None:
-    """Handles the leader's response to a ReadIndex request."""
+    """Passes the leader's response to a ReadIndex request to the driver, as a confirmed or a refused read."""
     if message.reject:
         state.outbox.refused_reads.append(message.context)
     else:

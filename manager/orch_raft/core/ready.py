@@ -67,7 +67,7 @@ class RefusalReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A refused request. It has no effect."""
+    """The result of a request that the Raft core refused, with the reason. The request had no effect."""
 
     reason: RefusalReason
     #: A human-readable clause, such as "it is not a member".
@@ -79,7 +79,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """The leader's view of another member."""
+    """The replication progress and the reachability of another member, as the leader sees them."""
 
     raft_id: int
     #: Highest index known to be persisted on the member.

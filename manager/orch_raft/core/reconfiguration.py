@@ -51,7 +51,10 @@ def _validity_refusal(state: MemberState, change: MembershipChange) -> Refused |
 
 
 def is_caught_up(state: MemberState, raft_id: int) -> bool:
-    """Returns whether a member can be promoted without stalling commits (thesis, section 4.2.1)."""
+    """Returns whether a learner has enough of the log to be promoted without stalling commits.
+
+    See the thesis, section 4.2.1.
+    """
     peer = state.peers.get(raft_id)
     return (
         peer is not None
@@ -62,7 +65,7 @@ def is_caught_up(state: MemberState, raft_id: int) -> bool:
 
 
 def _quorum_refusal(state: MemberState, membership: Membership) -> Refused | None:
-    """Returns a refusal if a majority of the new voters is not currently reachable."""
+    """Returns a refusal if a change of voters would leave no reachable majority, and None otherwise."""
     voters = [member.raft_id for member in membership.voters]
     if {*voters} == state.voter_ids:
         return None
@@ -113,14 +116,15 @@ def apply_up_to(state: MemberState, index: int) -> None:
 
 
 def restore(state: MemberState, membership: Membership) -> None:
-    """Adopts the membership of a snapshot."""
+    """Replaces this member's membership with the membership in a snapshot that it has received."""
     state.applied_membership = membership
     refresh(state)
 
 
 def _update_leader_peers(state: MemberState) -> None:
     members = (*state.membership.members, *state.applied_membership.members)
-    # A member whose removal is not committed may come back if another leader replaces that entry.
+    # Keep replicating to a member whose removal is not committed yet, because it stays a member if another leader
+    # replaces that entry.
     present = {member.raft_id for member in members} | {state.raft_id}
     for raft_id in [peer_id for peer_id in state.peers if peer_id not in present]:
         del state.peers[raft_id]
@@ -132,16 +136,17 @@ def _update_leader_peers(state: MemberState) -> None:
         return
     if state.transfer_target not in state.voter_ids:
         state.transfer_target = NO_MEMBER
-    # The quorum may have shrunk.
+    # The quorum may have shrunk, so pending entries and reads may now have a majority.
     replication.advance_commit(state)
     reads.confirm(state)
     state.replication_due = True
 
 
 def _step_down(state: MemberState) -> None:
-    """Steps down in favour of the most up-to-date voter once the leader's removal or demotion is committed.
+    """Makes a removed or demoted leader step down, and tells the most up-to-date voter to take over.
 
-    Until then it remains the leader but does not count towards the quorum (thesis, section 4.2.2).
+    This happens once the removal or demotion is committed. Until then, the member remains the leader but does not count
+    towards the quorum (thesis, section 4.2.2).
     """
     voters = [state.peers[voter_id] for voter_id in state.voter_ids]
     best = max(voters, key=lambda peer: (peer.match, peer.raft_id))

@@ -12,7 +12,7 @@ from orch_raft.core.state import MemberState
 
 
 def tick(state: MemberState) -> None:
-    """Sends heartbeats when they are due, and steps down if the quorum is lost."""
+    """Runs one tick on the leader: sends heartbeats when they are due, and steps down without a quorum."""
     if not has_active_quorum(state):
         become_follower(state, state.term, NO_MEMBER)
         return
@@ -29,14 +29,14 @@ def has_active_quorum(state: MemberState) -> bool:
 
 
 def propose(state: MemberState, data: Sequence[bytes]) -> Proposed | Refused:
-    """Appends all of the commands to the log, or none."""
+    """Appends commands to the leader's log, and returns their position or why they were all refused."""
     if not state.is_leader:
         return Refused(RefusalReason.NOT_LEADER)
     if state.transfer_target != NO_MEMBER:
         return Refused(RefusalReason.TRANSFERRING)
     log, term = state.log, state.term
     uncommitted_bytes = log.uncommitted_bytes
-    # With nothing uncommitted, any batch is accepted. Otherwise one above the limit would never be.
+    # If nothing is uncommitted, accept any batch. Otherwise a batch that exceeds the limit could never be accepted.
     if uncommitted_bytes and uncommitted_bytes + sum(map(len, data)) > state.config.max_uncommitted_bytes:
         return Refused(RefusalReason.TOO_MUCH_UNCOMMITTED)
     first_index = log.last_index + 1
@@ -103,7 +103,10 @@ def _window_full(state: MemberState, peer: Progress) -> bool:
 
 
 def _send_entries(state: MemberState, peer: Progress) -> bool:
-    """Sends one APPEND, or a snapshot if the entries were compacted. Returns whether any data was sent."""
+    """Sends a peer its next entries in one APPEND, or a snapshot if those entries have been compacted.
+
+    Returns whether any entries or a snapshot were sent.
+    """
     log = state.log
     if peer.next_index > log.last_index and peer.state is not ProgressState.PROBE:
         return False
@@ -184,7 +187,11 @@ def _handle_acceptance(state: MemberState, peer: Progress, index: int) -> None:
 
 
 def handle_heartbeat_response(state: MemberState, message: Message) -> None:
-    """Marks a follower as active, counts it towards the read round and checks for lost APPENDs."""
+    """Handles a follower's response to a heartbeat on the leader.
+
+    It marks the follower as reachable, counts it towards the current read round, and checks for lost APPENDs if the
+    follower is behind.
+    """
     peer = state.peers.get(message.sender)
     if peer is None:
         return
@@ -199,7 +206,7 @@ def handle_heartbeat_response(state: MemberState, message: Message) -> None:
 
 
 def _probe_for_loss(state: MemberState, peer: Progress) -> None:
-    """Sends an empty APPEND, which the follower rejects if an earlier one was lost."""
+    """Checks whether an APPEND to a follower was lost, by sending an empty APPEND that it would then reject."""
     previous_term = state.log.term(peer.next_index - 1)
     if previous_term is None:
         peer.become_probe()
@@ -226,7 +233,10 @@ def own_entries_persisted(state: MemberState) -> None:
 
 
 def advance_commit(state: MemberState) -> None:
-    """Commits the highest index persisted on a majority if it is from this term (Raft paper, 5.4.2, figure 8)."""
+    """Advances the leader's commit index to the highest entry that a majority of voters has persisted.
+
+    That entry must be from the current term (Raft paper, section 5.4.2 and figure 8).
+    """
     index = reached_by_quorum(state.peers[voter_id].match for voter_id in state.voter_ids)
     if index > state.log.commit and state.log.term(index) == state.term:
         state.log.commit_to(index)
@@ -234,14 +244,17 @@ def advance_commit(state: MemberState) -> None:
 
 
 def report_unreachable(state: MemberState, raft_id: int) -> None:
-    """Falls back to probing, because pipelined entries may have been lost."""
+    """Switches an unreachable follower from pipelining to probing, because entries may have been lost."""
     peer = state.peers.get(raft_id)
     if peer is not None and peer.state is ProgressState.REPLICATE:
         peer.become_probe()
 
 
 def report_snapshot(state: MemberState, raft_id: int, *, ok: bool) -> None:
-    """Returns to probing after a snapshot transfer. To avoid flooding the follower, it waits for a response first."""
+    """Resumes probing a follower after a snapshot transfer to it has succeeded or failed.
+
+    To avoid flooding the follower, the leader waits for a response from it before sending anything more.
+    """
     peer = state.peers.get(raft_id)
     if peer is not None and peer.state is ProgressState.SNAPSHOT:
         peer.become_probe(peer.pending_snapshot + 1 if ok else None)

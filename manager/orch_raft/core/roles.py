@@ -25,7 +25,10 @@ def become_pre_candidate(state: MemberState) -> None:
 
 
 def become_candidate(state: MemberState, *, transferred: bool) -> None:
-    """Becomes a candidate in the next term. Its own vote counts once persisted (`election.own_vote_persisted`)."""
+    """Becomes a candidate in the next term, and votes for itself.
+
+    That vote only counts once it has been persisted (`election.own_vote_persisted`).
+    """
     _reset(state)
     state.role = Role.CANDIDATE
     state.term += 1
@@ -35,7 +38,10 @@ def become_candidate(state: MemberState, *, transferred: bool) -> None:
 
 
 def become_leader(state: MemberState) -> None:
-    """Becomes the leader and appends a no-op entry to commit earlier terms (Raft paper, section 5.4.2)."""
+    """Becomes the leader, and appends a no-op entry.
+
+    Committing the no-op also commits the entries from earlier terms (Raft paper, section 5.4.2).
+    """
     _reset(state)
     state.role = Role.LEADER
     state.leader_id = state.raft_id
@@ -48,7 +54,7 @@ def become_leader(state: MemberState) -> None:
 
 
 def _reset(state: MemberState) -> None:
-    """Resets all role-specific state."""
+    """Resets the role-specific state and the election timer before a role change, and refuses pending reads."""
     for request in (*state.reads.confirming, *state.reads.waiting):
         state.refuse_read(request)
     state.reads = ReadQueue()

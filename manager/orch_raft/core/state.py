@@ -15,7 +15,7 @@ from orch_raft.core.ready import ConfirmedRead
 
 @dataclass(slots=True)
 class Outbox:
-    """The contents of the next Ready, apart from log entries."""
+    """The output that the core collects for the driver's next `Ready`: messages, reads and a snapshot."""
 
     #: Messages that may be sent immediately.
     messages: list[Message] = field(default_factory=list)
@@ -39,7 +39,7 @@ class Outbox:
 
 @dataclass(slots=True)
 class ReadRequest:
-    """A read pending on the leader."""
+    """A ReadIndex request that waits on the leader until a quorum has confirmed the leadership."""
 
     #: The identifier chosen by the reader.
     context: bytes
@@ -63,7 +63,7 @@ class ReadQueue:
 
 @dataclass(frozen=True, slots=True)
 class Suspicion:
-    """A report that the leader's process has ended. It may be false."""
+    """A follower's suspicion that the leader's process has exited. It may be false, and it expires."""
 
     leader_id: int
     term: int
@@ -94,11 +94,11 @@ class MemberState:
     election_elapsed: int = 0
     #: The current randomised election timeout in ticks.
     election_timeout: int = 0
-    #: The latest suspicion, which may have lapsed.
+    #: The latest suspicion that the leader has exited, which may have expired.
     suspicion: Suspicion | None = None
     #: Ticks since this leader last sent heartbeats.
     heartbeat_elapsed: int = 0
-    #: Responses in the current campaign, by member.
+    #: Whether each member that has responded in the current campaign granted its vote, by Raft ID.
     votes: dict[int, bool] = field(default_factory=dict)
     #: Whether a leadership transfer triggered the current campaign.
     transferred: bool = False
@@ -146,10 +146,10 @@ class MemberState:
 
     @property
     def is_electable(self) -> bool:
-        """Whether this member is a voter in either the effective or the applied membership.
+        """Whether this member may be elected, because it is a voter in the effective or the applied membership.
 
-        Until its removal or demotion is committed, it may hold the only copy of that entry and be the only member that
-        can win an election (thesis, section 4.2.2).
+        A member stays electable until its removal or demotion is committed, because it may hold the only copy of that
+        entry and so be the only member that can win an election (thesis, section 4.2.2).
         """
         return self.raft_id in self.voter_ids or any(
             member.raft_id == self.raft_id for member in self.applied_membership.voters
@@ -178,7 +178,7 @@ class MemberState:
         self.election_timeout = self.rng.randrange(self.config.election_ticks, 2 * self.config.election_ticks)
 
     def refuse_read(self, request: ReadRequest) -> None:
-        """Refuses a read so that the reader retries."""
+        """Refuses a ReadIndex request from this member or another, so that the requester retries it."""
         if request.reader_id == self.raft_id:
             self.outbox.refused_reads.append(request.context)
         else:

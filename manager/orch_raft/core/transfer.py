@@ -7,7 +7,11 @@ from orch_raft.core.state import MemberState
 
 
 def start(state: MemberState, raft_id: int) -> Refused | None:
-    """Starts a transfer: stops accepting proposals, catches the target up and sends it TIMEOUT_NOW."""
+    """Starts transferring the leadership to another voter, or returns why that is refused.
+
+    The leader stops accepting proposals, brings the target's log up to date, and then sends it TIMEOUT_NOW to make it
+    start an election.
+    """
     if not state.is_leader:
         return Refused(RefusalReason.NOT_LEADER)
     if raft_id == state.raft_id:
@@ -25,7 +29,10 @@ def start(state: MemberState, raft_id: int) -> Refused | None:
 
 
 def tick(state: MemberState) -> None:
-    """Aborts the transfer after an election timeout so that proposals are accepted again."""
+    """Advances the timer of a leadership transfer, and aborts the transfer after an election timeout.
+
+    The leader then accepts proposals again.
+    """
     if state.transfer_target != NO_MEMBER:
         state.transfer_elapsed += 1
         if state.transfer_elapsed >= state.config.election_ticks:
@@ -33,7 +40,7 @@ def tick(state: MemberState) -> None:
 
 
 def maybe_send_timeout_now(state: MemberState) -> None:
-    """Sends TIMEOUT_NOW if the transfer target has the whole log."""
+    """Tells the target of a leadership transfer to start its election, if it has the whole log by now."""
     target = state.peers.get(state.transfer_target)
     if target is not None and target.match == state.log.last_index:
         send_timeout_now(state, target.raft_id)
@@ -45,6 +52,9 @@ def send_timeout_now(state: MemberState, raft_id: int) -> None:
 
 
 def handle_timeout_now(state: MemberState) -> None:
-    """Starts an election without a pre-vote, which the leader lease would block."""
+    """Starts an election at once, because the leader is transferring its leadership to this member.
+
+    The pre-vote is skipped, because the other members' leader lease would block it.
+    """
     if election.may_campaign(state):
         election.start_election(state, transferred=True)

@@ -36,7 +36,7 @@ from orch_raft.log.snapshots import BOOTSTRAP_INDEX
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLog:
-    """The log as recovered from disk."""
+    """The result of replaying the write-ahead log at start-up: the hard state and the surviving entries."""
 
     #: The latest hard state.
     hard_state: HardState
@@ -48,7 +48,7 @@ class RecoveredLog:
 
 @dataclass(slots=True)
 class _SegmentInfo:
-    """Metadata of a segment on disk."""
+    """What the log keeps in memory about one of its segment files."""
 
     path: Path
     number: int
@@ -58,7 +58,7 @@ class _SegmentInfo:
 
 @dataclass(frozen=True, slots=True)
 class LogContents:
-    """The contents of the segments before any repair."""
+    """The log's segment files as they were read from disk, before any replay or repair."""
 
     #: Names of all files in the directory.
     names: tuple[str, ...]
@@ -68,7 +68,7 @@ class LogContents:
 
 
 class DurableLog:
-    """The write-ahead log in one directory."""
+    """Raft's write-ahead log on disk, stored as a sequence of encrypted segment files in one directory."""
 
     def __init__(
         self, files: Files, directory: Path, keyring: Keyring, options: RaftOptions, observer: Observer | None = None
@@ -92,7 +92,7 @@ class DurableLog:
 
     @property
     def key_ids(self) -> frozenset[bytes]:
-        """The IDs of the encryption keys that the segments use."""
+        """The IDs of the encryption keys that the log's segments use."""
         return frozenset(info.key_id for info in self._segments)
 
     def read(self) -> LogContents:
@@ -116,11 +116,14 @@ class DurableLog:
         return LogContents(tuple(names), segments, marks[-1] if marks else None)
 
     def recover(self, snapshot_index: int, contents: LogContents | None = None) -> RecoveredLog:
-        """Validates and replays the segments, then erases a torn tail.
+        """Recovers the log at start-up: validates and replays the segments, then erases a torn last write.
 
         Args:
             snapshot_index: Index of the latest snapshot, or 0 if a joining member has none yet.
             contents: The result of `read`, if it was already called.
+
+        Returns:
+            The latest hard state and the entries of the log.
 
         Raises:
             LogCorrupt: An acknowledged record cannot be read, or entries are missing.
@@ -140,14 +143,15 @@ class DurableLog:
     def append(
         self, entries: Sequence[Entry], hard_state: HardState | None = None, received: ReceivedMark | None = None
     ) -> None:
-        """Persists entries and the hard state, with one write and one sync per batch.
+        """Writes entries and the hard state durably to the log, with one write and one sync per batch.
 
-        An entry at an existing index replaces the log from there onwards. A crash between batches leaves a prefix.
+        An entry at an existing index replaces the log from there onwards. If the entries need several batches, a crash
+        may leave only the first batches on disk.
 
         Args:
             entries: Consecutive entries.
             hard_state: The hard state, if it changed. It is written before the entries.
-            received: Marks a snapshot that supersedes all earlier entries. `entries` follow it.
+            received: Marks a snapshot that supersedes all earlier entries. `entries` follow the snapshot.
 
         Raises:
             DurabilityLost: A disk operation failed. The log accepts no further writes.
@@ -163,7 +167,7 @@ class DurableLog:
             self._write(WriteBatch(None, first))
 
     def _split(self, entries: Sequence[Entry]) -> tuple[tuple[Entry, ...], Sequence[Entry]]:
-        """Splits entries into the first batch and the remainder."""
+        """Splits entries into as many as fit into one write batch, and the remainder."""
         if len(entries) == 1:
             return tuple(entries), ()
         size_bytes = 0
@@ -195,7 +199,9 @@ class DurableLog:
         self._observer.synced(time.monotonic() - started_s, len(batch.entries), size_bytes)
 
     def change_key(self, keyring: Keyring) -> None:
-        """Starts a new segment with the current key of `keyring`, which must also contain the old keys.
+        """Switches the log to the current key of `keyring`, by starting a new segment encrypted with it.
+
+        The keyring must also contain the old keys.
 
         Raises:
             DurabilityLost: A disk operation failed. The log accepts no further writes.
@@ -211,7 +217,9 @@ class DurableLog:
         self._write(WriteBatch(self._hard_state, ()))
 
     def release(self, through_index: int) -> None:
-        """Removes the segments that contain no entry after `through_index`.
+        """Deletes the oldest segment files that contain no entry after `through_index`, to compact the log.
+
+        The newest segment is always kept.
 
         Raises:
             DurabilityLost: A disk operation failed.
@@ -290,7 +298,10 @@ class DurableLog:
         return tuple(entries)
 
     def _repair(self, segments: Sequence[SegmentContents], names: Sequence[str]) -> None:
-        """Removes temporary files and an empty last segment, or else continues the last segment."""
+        """Cleans up the log's directory after a restart, and reopens the last segment for writing.
+
+        Temporary files are removed. If the last segment is empty, it is removed instead of being reopened.
+        """
         for name in names:
             if name.endswith(TEMP_SUFFIX):
                 self._files.remove(self._directory / name)
@@ -306,7 +317,8 @@ class DurableLog:
             self._next_number = last.number
             return
         self._writer = SegmentWriter.resume(self._files, last)
-        if last.key_id != self._keyring.current_id:  # a key rotation was interrupted
+        # A key rotation was interrupted, so the next write must start a segment with the new key.
+        if last.key_id != self._keyring.current_id:
             self.close()
         keep_reserve(self._files, self._directory, self._options.largest_frame_bytes)
 

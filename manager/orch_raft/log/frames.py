@@ -28,7 +28,8 @@ _HEADER = struct.Struct(">4sIII")
 _MAGIC = b"\xd7orL"
 _END_MARK = 0xEE
 _BOUND_TO = struct.Struct(">16sQ")
-#: Nonces are random, because a restart writes again at the offset of a frame that was lost.
+#: Nonces are random rather than derived from the position, because after a restart a new frame is written at the offset
+#: of a frame that was lost.
 _NONCE_BYTES = 12
 _SEQUENCE = struct.Struct(">Q")
 
@@ -46,7 +47,7 @@ class Fault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A valid frame."""
+    """A frame that was read from a log segment, verified and decrypted."""
 
     #: The decrypted body.
     plain: bytes
@@ -56,14 +57,14 @@ class Frame:
 
 @dataclass(frozen=True, slots=True)
 class NoFrame:
-    """A missing or invalid frame. `reason` completes the sentence 'the record ...'."""
+    """The result of reading a missing or invalid frame. `reason` completes the sentence 'the record ...'."""
 
     fault: Fault
     reason: str
 
 
 class FrameCodec:
-    """Encrypts and reads the frames of one segment."""
+    """Encodes and decodes the encrypted, checksummed frames of one log segment."""
 
     def __init__(self, cipher: AESGCM, salt: bytes) -> None:
         self._cipher = cipher
@@ -84,11 +85,11 @@ class FrameCodec:
         return self._header(len(body), crc32(rest), offset) + rest
 
     def read(self, segment: bytes, written_end: int, offset: int, sequence: int) -> Frame | NoFrame:
-        """Reads and decrypts one frame.
+        """Reads and decrypts the frame at an offset, or returns a `NoFrame` that says why there is none.
 
         Args:
             segment: The contents of the whole segment.
-            written_end: The offset after the last non-zero byte.
+            written_end: The offset after the segment's last non-zero byte.
             offset: The start of the frame.
             sequence: The expected sequence number.
         """
@@ -103,7 +104,7 @@ class FrameCodec:
             return NoFrame(Fault.CORRUPT, "does not match its checksum")
         try:
             plain = self._cipher.decrypt(rest[:_NONCE_BYTES], rest[_NONCE_BYTES:body_bytes], _SEQUENCE.pack(sequence))
-        except (InvalidTag, ValueError):  # ValueError: too short for a nonce
+        except (InvalidTag, ValueError):  # A ValueError means that the body is too short for a nonce.
             return NoFrame(Fault.CORRUPT, f"is not record {sequence} of this log, or was tampered with")
         return Frame(plain, end)
 
@@ -136,7 +137,7 @@ class FrameCodec:
 
 
 def frame_bytes(plain_bytes: int) -> int:
-    """Returns the frame size for a batch of `plain_bytes`."""
+    """Returns the size on disk of the frame that holds an encoded batch of `plain_bytes` bytes."""
     tag_bytes = 16
     return _end_offset(0, _NONCE_BYTES + plain_bytes + tag_bytes)
 
@@ -152,7 +153,7 @@ def _end_offset(offset: int, body_bytes: int) -> int:
 
 
 def _no_header(segment: bytes, written_end: int, offset: int) -> NoFrame:
-    """Classifies a missing or invalid header."""
+    """Returns whether a missing or invalid frame header means the end of the log, a torn write or corruption."""
     if written_end <= offset:
         return NoFrame(Fault.END, "was never written")
     if written_end <= offset + HEADER_BYTES:

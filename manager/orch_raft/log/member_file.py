@@ -26,7 +26,7 @@ class MemberPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MemberFile:
-    """The contents of the member file."""
+    """The contents of the member file: a state directory's Raft ID and its initialisation phase."""
 
     raft_id: int
     phase: MemberPhase

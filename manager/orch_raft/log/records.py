@@ -19,11 +19,11 @@ _TAG_RECEIVED = 3
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The persistent state of a member (Raft paper, figure 2)."""
+    """The state that a Raft member must persist besides its entries (Raft paper, figure 2)."""
 
-    #: The latest term it has seen.
+    #: The latest term that the member has seen.
     term: int = 0
-    #: Raft ID that it voted for in that term, or 0.
+    #: The Raft ID of the member that it voted for in that term, or 0 if it has not voted.
     vote: int = 0
     #: A lower bound on the commit index.
     commit: int = 0
@@ -31,9 +31,10 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class ReceivedMark:
-    """A record that resets the log to a snapshot received from the leader.
+    """A log record that discards all earlier entries in favour of a snapshot received from the leader.
 
-    Writing it is the commit point of the installation. The snapshot file is synced before and renamed afterwards.
+    Writing this record is the commit point of the snapshot's installation. The snapshot file is synced before the
+    record is written, and renamed into place afterwards.
     """
 
     index: int
@@ -42,7 +43,7 @@ class ReceivedMark:
 
 @dataclass(frozen=True, slots=True)
 class WriteBatch:
-    """The records written with one sync."""
+    """The hard state, entries and snapshot mark that are written to the log together, with one sync."""
 
     hard_state: HardState | None
     entries: tuple[Entry, ...]
@@ -50,7 +51,7 @@ class WriteBatch:
 
 
 class BatchFormatError(ValueError):
-    """The data is not a valid batch."""
+    """Data cannot be decoded as a batch of log records."""
 
 
 def encode_batch(batch: WriteBatch) -> bytes:
@@ -103,5 +104,5 @@ def decode_batch(plain: bytes) -> WriteBatch:
 
 
 def encoded_bytes(batch: WriteBatch) -> int:
-    """Returns an upper bound on the encoded size, allowing for a hard state and a mark."""
+    """Returns an upper bound on a batch's encoded size, which always allows for a hard state and a mark."""
     return _HARD_STATE.size + _RECEIVED.size + sum(_ENTRY.size + len(entry.data) for entry in batch.entries)

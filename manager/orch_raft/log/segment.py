@@ -134,12 +134,15 @@ def _read_header(raw: bytes, path: Path) -> _Header:
 
 
 def keep_reserve(files: Files, directory: Path, size_bytes: int) -> None:
-    """Sets space aside for one more segment, unless that is done already or the disk is full."""
+    """Preallocates a reserve file, which becomes the next log segment if the disk is full by then.
+
+    Does nothing if the reserve already exists, or if the disk is already full.
+    """
     path = directory / _RESERVE
     if _RESERVE in files.list(directory):
         if files.read(path, size_bytes - 1, 1):
             return
-        files.remove(path)  # cut short by a crash
+        files.remove(path)  # A crash left the reserve incomplete.
     try:
         files.create(path, size_bytes).close()
     except OSError as error:
@@ -148,7 +151,10 @@ def keep_reserve(files: Files, directory: Path, size_bytes: int) -> None:
 
 
 def _allocate(files: Files, path: Path, size_bytes: int) -> tuple[WritableFile, int]:
-    """Returns a new file of zeros and its size. On a full disk, it is the reserve."""
+    """Creates a zero-filled file for a new segment, and returns the open file and its size.
+
+    If the disk is full, the preallocated reserve file is renamed and used instead.
+    """
     try:
         return files.create(path, size_bytes), size_bytes
     except OSError as error:
@@ -175,7 +181,7 @@ class SegmentWriter:
     def create(
         cls, files: Files, directory: Path, keyring: Keyring, *, number: int, sequence: int, size_bytes: int
     ) -> Self:
-        """Starts a new segment."""
+        """Creates a new, preallocated segment file with a synced header, and returns a writer for it."""
         path = directory / segment_name(number)
         header = _Header(keyring.current_id, new_salt(), number, sequence)
         temp_path = path.with_suffix(TEMP_SUFFIX)
@@ -188,7 +194,10 @@ class SegmentWriter:
 
     @classmethod
     def resume(cls, files: Files, segment: SegmentContents) -> Self:
-        """Continues the last segment after erasing a torn write. This needs no free space."""
+        """Returns a writer that continues an existing segment, after erasing any torn write at its end.
+
+        This needs no free disk space.
+        """
         file = files.open(segment.path)
         try:
             if segment.torn:
@@ -201,7 +210,7 @@ class SegmentWriter:
         return cls(segment.path, segment.next_sequence, file, segment.codec, segment.end_offset, segment.size_bytes)
 
     def has_room(self, plain_bytes: int) -> bool:
-        """Returns whether a batch of `plain_bytes` fits."""
+        """Returns whether the segment has space left for an encoded batch of `plain_bytes` bytes."""
         return self._offset + frame_bytes(plain_bytes) <= self._size_bytes
 
     def append(self, batch: WriteBatch) -> int:
@@ -214,7 +223,10 @@ class SegmentWriter:
         return len(frame)
 
     def finish(self) -> None:
-        """Frees the unused space and closes the file. Recovery does not depend on this, so it is not synced."""
+        """Truncates the segment to its used size and closes it.
+
+        Recovery does not depend on the truncation, so it is not synced.
+        """
         self._file.truncate(self._offset)
         self._file.close()
 

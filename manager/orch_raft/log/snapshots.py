@@ -47,7 +47,7 @@ _SUFFIX = ".snap"
 BOOTSTRAP_INDEX = 1
 _TEMP_SUFFIX = ".tmp"
 _RECEIVED_SUFFIX = ".received"
-#: Limits the allocation that a corrupt length can cause.
+#: The largest chunk that is read. It limits the memory that a corrupt length can make the reader allocate.
 _MAX_CHUNK_BYTES = 64 * 1024 * 1024
 
 
@@ -83,7 +83,7 @@ class _ChunkWriter(io.RawIOBase):
         return len(data)
 
     def write_chunk(self, plain: bytes, *, last: bool) -> None:
-        """Writes one chunk."""
+        """Encrypts one chunk and appends it to the snapshot file."""
         context = _context(self._meta.index, self._meta.term, self._number, last=last)
         ciphertext = self._cipher.encrypt(_NONCE.pack(self._number), plain, context)
         length = len(ciphertext) | (_LAST if last else 0)
@@ -98,7 +98,7 @@ class _ChunkWriter(io.RawIOBase):
 
 
 class _ChunkReader(io.RawIOBase):
-    """A stream of the state in a snapshot. Any read may raise `SnapshotCorrupt`."""
+    """A readable stream that decrypts the state in a snapshot file. Any read may raise `SnapshotCorrupt`."""
 
     def __init__(self, files: Files, path: Path, cipher: AESGCM, index: int, term: int) -> None:
         super().__init__()
@@ -146,7 +146,7 @@ class _ChunkReader(io.RawIOBase):
 
 
 class SnapshotReceiver:
-    """Stages an incoming snapshot on disk. Not thread-safe."""
+    """Writes a snapshot that is arriving from the leader to a staging file on disk. Not thread-safe."""
 
     def __init__(self, files: Files, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int) -> None:
         self._files = files
@@ -159,7 +159,7 @@ class SnapshotReceiver:
         self._chunks = _write_header(self._file, path, keyring, meta, chunk_bytes)
 
     def write(self, data: bytes) -> None:
-        """Appends state data. Raises OSError on failure."""
+        """Appends the next piece of the snapshot's state to the staging file. Raises OSError on failure."""
         self._chunks.write(data)
 
     def finish(self) -> int:
@@ -179,7 +179,10 @@ class SnapshotReceiver:
 
 
 class SnapshotStore:
-    """The snapshots in one directory. `save`, `pinned` and `install` may run concurrently."""
+    """Saves, opens and installs the encrypted snapshot files in one directory.
+
+    `save`, `pinned` and `install` may run concurrently.
+    """
 
     def __init__(self, files: Files, directory: Path, keyring: Keyring, chunk_bytes: int) -> None:
         self._files = files
@@ -223,7 +226,7 @@ class SnapshotStore:
         return size_bytes
 
     def receive(self, meta: SnapshotMeta) -> SnapshotReceiver:
-        """Starts receiving a snapshot from the leader.
+        """Returns a receiver that stages a snapshot from the leader on disk.
 
         Raises:
             OSError: A disk operation failed.
@@ -237,7 +240,9 @@ class SnapshotStore:
         return Path(name).with_suffix(_RECEIVED_SUFFIX).name in self._files.list(self._directory)
 
     def install(self, index: int, term: int) -> None:
-        """Renames a staged snapshot into place and removes the older ones. Its mark must already be in the log.
+        """Renames a staged snapshot from the leader into place, and removes the older snapshots.
+
+        The snapshot's `ReceivedMark` must already be in the log.
 
         Raises:
             DurabilityLost: A disk operation failed.
@@ -272,7 +277,10 @@ class SnapshotStore:
 
     @contextmanager
     def pinned(self) -> Iterator[tuple[SnapshotMeta, BinaryIO]]:
-        """Opens the latest snapshot like `open_latest` and protects it from removal until the context exits."""
+        """Yields the latest snapshot's metadata and state stream, and keeps its file until the context exits.
+
+        Raises the same errors as `open_latest`.
+        """
         with self._lock:
             name = self._names()[-1]
             self._pins[name] += 1
@@ -351,7 +359,7 @@ class _Header:
 def _write_header(
     file: WritableFile, path: Path, keyring: Keyring, meta: SnapshotMeta, chunk_bytes: int
 ) -> _ChunkWriter:
-    """Writes the header and the membership, and returns the stream for the state."""
+    """Writes a snapshot file's header and membership, and returns the stream to write the state to."""
     membership = encode_membership(meta.membership)
     salt = new_salt()
     key_id = keyring.current_id

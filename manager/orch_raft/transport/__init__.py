@@ -1,1 +1,4 @@
-"""Message transport: `interface` defines it, and `client` and `service` implement it over gRPC."""
+"""The transport that carries Raft messages and snapshots between managers.
+
+`interface` defines it, and `client` (sending) and `service` (receiving) implement it over gRPC.
+"""

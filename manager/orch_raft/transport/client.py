@@ -45,7 +45,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 class GrpcTransport:
-    """A `Transport` over gRPC.
+    """The `Transport` that sends Raft messages and snapshots to the other members over gRPC.
 
     Args:
         open_channel: Opens a channel to an address.
@@ -60,8 +60,8 @@ class GrpcTransport:
         self._encoder = Encoder()
         self._peers: dict[int, Peer] = {}
         self._members: dict[int, Member] = {}
-        #: Addresses that senders announced. They take precedence over the membership: a joiner has no membership
-        #: yet, and recording a member's new address may need that member's vote.
+        #: The addresses that peers have advertised, by Raft ID. They take precedence over the membership, because a
+        #: joining member has no membership yet, and recording a member's new address may need that member's vote.
         self._advertised_addresses: dict[int, str] = {}
         self._snapshots: dict[int, asyncio.Task[None]] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -69,7 +69,10 @@ class GrpcTransport:
         self._closed = False
 
     def start(self, raft_id: int, receiver: Receiver) -> None:
-        """Starts the transport for the local member. After `close`, it can be started for another."""
+        """Starts the transport for the local member with this Raft ID.
+
+        After `close`, the transport can be started again for another member.
+        """
         self._closed = False
         self._encoder = Encoder()
         self._advertised_addresses.clear()
@@ -92,7 +95,10 @@ class GrpcTransport:
                 self._disconnect(raft_id)
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Queues messages and reports the peers for which that fails as unreachable."""
+        """Queues each message on the connection to its recipient.
+
+        If a message cannot be queued, it is dropped and the recipient is reported as unreachable.
+        """
         for message in messages:
             peer = self._peers.get(message.to) or self._connect(message.to)
             if peer is None or not peer.send(message):
@@ -109,7 +115,10 @@ class GrpcTransport:
         self._snapshots[raft_id] = task
 
     async def wait_for_exit(self, raft_id: int) -> None:
-        """Waits until a member that has accepted connections refuses them."""
+        """Waits until a member's process seems to have exited, because its port starts to refuse connections.
+
+        Never returns if the member's address is unknown.
+        """
         try:
             address = parse_address(self._address_of(raft_id))
         except InvalidArgument:  # the address is unknown
@@ -173,7 +182,7 @@ class GrpcTransport:
             self._receiver.unreachable(raft_id)
 
     def _report_removed(self, peer_id: int) -> None:
-        """Reports that a peer rejected the stream because this member was removed."""
+        """Tells the local datastore that this member was removed, after a peer rejected its stream for that reason."""
         if self._receiver is not None:
             self._receiver.messages_arrived([Message(MessageKind.REMOVED, peer_id, self._raft_id, 0)])
 
@@ -184,7 +193,8 @@ class GrpcTransport:
     async def _send_snapshot(self, peer: Peer, message: Message, open_snapshot: SnapshotOpener) -> None:
         ok = False
         try:
-            # The peer's own channel may be older than a renewal, and present a certificate that has expired.
+            # Open a new channel, because the peer's existing channel may predate a certificate renewal and present an
+            # expired certificate.
             async with (
                 self._open_channel(peer.address) as channel,
                 contextlib.aclosing(_chunks(message, open_snapshot)) as chunks,
@@ -236,7 +246,7 @@ async def _chunks(message: Message, open_snapshot: SnapshotOpener) -> AsyncGener
 
 
 def _read(stream: BinaryIO) -> bytes:
-    """Reads a full chunk. Only the last chunk is shorter."""
+    """Reads the next chunk of a snapshot from a stream. The chunk has the full size unless it is the last."""
     chunks = []
     missing = defaults.RAFT_CHUNK_BYTES
     while missing and (chunk := stream.read(missing)):

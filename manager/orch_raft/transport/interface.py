@@ -13,7 +13,10 @@ SnapshotOpener = Callable[[], AbstractContextManager[tuple[SnapshotMeta, BinaryI
 
 
 class Receiver(Protocol):
-    """The datastore as seen by a transport. All methods must be called on the event loop."""
+    """The interface through which a transport passes incoming messages and delivery failures to the datastore.
+
+    All methods must be called on the event loop.
+    """
 
     def messages_arrived(self, messages: Sequence[Message]) -> None:
         """Delivers messages from an authenticated sender."""
@@ -50,9 +53,10 @@ class Receiver(Protocol):
 
 
 class Transport(Protocol):
-    """Sends messages to members. All methods are called on the event loop.
+    """The interface through which the embedded datastore sends Raft messages to the other members.
 
-    Sending never blocks, and all queues are bounded. Dropped messages are reported to `Receiver.unreachable`.
+    All methods are called on the event loop. Sending never blocks, and all queues are bounded. Dropped messages are
+    reported to `Receiver.unreachable`.
     """
 
     def start(self, raft_id: int, receiver: Receiver) -> None:

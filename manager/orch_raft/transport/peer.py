@@ -44,7 +44,7 @@ class _StreamEnded(Exception):  # noqa: N818  # not necessarily an error
 
 
 class Peer:
-    """The connection to another member at a fixed address.
+    """The outgoing connection to one other member at a fixed address, with a bounded queue of messages.
 
     Args:
         raft_id: The peer's ID.
@@ -52,8 +52,8 @@ class Peer:
         open_channel: Opens a channel to an address.
         encoder: Shared by all peers so that entries are encoded once.
         own_address: The address to advertise to the peer.
-        unreachable: Called when messages were dropped.
-        removed: Called when the peer reports that this member was removed.
+        unreachable: Called with the peer's ID when messages were dropped.
+        removed: Called with the peer's ID when the peer reports that this member was removed.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Peer:
         return self._channel
 
     def send(self, message: Message) -> bool:
-        """Queues a message, or returns False if the queue is full."""
+        """Queues a message for the peer and returns True, or drops it and returns False if the queue is full."""
         queue = self._queue
         if queue and _replaces(message, queue[-1]):
             queue[-1] = message
@@ -124,7 +124,7 @@ class Peer:
                 # An unreachable peer is reported once, not at every retry.
                 log = _log.info if self._backoff_s == _BACKOFF_FIRST_S else _log.debug
                 log("raft.stream_ended", member=f"{self.raft_id:x}", address=self.address, reason=reason)
-                if code is grpc.StatusCode.NOT_FOUND:  # how `RaftService` answers a removed member
+                if code is grpc.StatusCode.NOT_FOUND:  # `RaftService` answers a removed member with this code.
                     self._removed(self.raft_id)
             self._drop()
             await self._drop_channel()
@@ -135,7 +135,7 @@ class Peer:
                 self._wake.set()
 
     async def _stream(self) -> None:
-        """Sends queued messages, and raises an exception when the stream breaks."""
+        """Opens a stream to the peer and sends the queued messages in batches, until it breaks and this raises."""
         call: Any = cast("Any", RaftStub(self.channel)).Stream()
         call.add_done_callback(lambda _call: self._wake.set())
         first = True
@@ -184,7 +184,10 @@ class Peer:
 
 
 def _replaces(new: Message, old: Message) -> bool:
-    """Returns whether `new` makes `old` redundant. Acknowledgements are cumulative."""
+    """Returns whether a new message can replace a queued message, because it acknowledges at least as much.
+
+    This only applies to accepting APPEND_RESPONSEs of the same term, whose acknowledgements are cumulative.
+    """
     return (
         new.kind is MessageKind.APPEND_RESPONSE
         and old.kind is MessageKind.APPEND_RESPONSE

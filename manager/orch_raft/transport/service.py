@@ -30,7 +30,9 @@ def _peer_node_id(context: Any) -> str:
 
 
 class RaftService:
-    """The replication calls of `orch.v1.Raft`. The server's credentials and access table restrict them to managers.
+    """The gRPC service (`orch.v1.Raft`) that receives Raft messages and snapshots from other managers.
+
+    The server's credentials and access table restrict its calls to managers.
 
     Args:
         receiver: The datastore.
@@ -89,7 +91,7 @@ class RaftService:
         return raft_pb2.RaftSnapshotAck()
 
     def _check_sender(self, sender: int, node_id: str) -> None:
-        """Rejects a Raft ID that was removed or belongs to a different node."""
+        """Raises an error if a sender's Raft ID was removed, or belongs to another node than its certificate's."""
         if self._receiver.was_removed(sender):
             raise NotFound("cannot accept messages from this member", "it was removed from the cluster")
         member = self._receiver.member(sender)
@@ -103,7 +105,7 @@ class RaftService:
 async def _chunk_data(
     first: raft_pb2.RaftSnapshotChunk, chunks: AsyncIterator[raft_pb2.RaftSnapshotChunk]
 ) -> AsyncIterator[bytes]:
-    """Yields the snapshot data, and raises an error if a chunk is missing, too large or late."""
+    """Yields the data of an incoming snapshot's chunks, and raises an error if a chunk is missing or late."""
     chunk: raft_pb2.RaftSnapshotChunk | None = first
     offset = 0
     while True:
