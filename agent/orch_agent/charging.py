@@ -1,4 +1,7 @@
-"""Charges the memory that a helper process fills to the task or the quota that it works for, or limits it."""
+"""Accounts for and limits the memory that the agent's helper processes use.
+
+A helper either joins the cgroup of the task or team quota that it works for, or sets a resource limit on itself.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,11 @@ def prefer_for_oom_kill() -> None:
 
 
 def limit_memory() -> None:
-    """Limits this process, which no quota's cgroup holds, and each program that it starts."""
+    """Caps the memory of this process and of each of its children at `MEMORY_BYTES_MAX`, with RLIMIT_DATA.
+
+    This protects the node from a helper that no quota's cgroup limits. The process also becomes the OOM killer's first
+    choice.
+    """
     prefer_for_oom_kill()
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if not 0 <= hard <= MEMORY_BYTES_MAX:
@@ -24,16 +31,20 @@ def limit_memory() -> None:
 
 
 def charge_to(cgroups: Sequence[str]) -> None:
-    """Moves this process into the cgroup directories that the supervisor named. Earlier allocations do not move.
+    """Moves this process into the given cgroups, so that its memory counts against their limits.
+
+    `cgroups` are directories that the supervisor has named. Memory that was allocated earlier stays charged to the old
+    cgroup.
 
     Raises:
-        OSError: the cgroup no longer exists.
+        OSError: a cgroup no longer exists.
     """
     for cgroup in cgroups:
-        # At the limit, the kernel kills this process rather than one of the task's.
+        # If the cgroup reaches its limit, the kernel should kill this process rather than one of the task's.
         prefer_for_oom_kill()
         try:
             Path(cgroup, "cgroup.procs").write_text("0", encoding="ascii")
         except OSError as error:
-            if error.errno != errno.EBUSY:  # a privileged container has divided its cgroup, and can escape it anyway
+            # EBUSY means that a privileged container has created child cgroups. It can escape its limits anyway.
+            if error.errno != errno.EBUSY:
                 raise

@@ -1,4 +1,4 @@
-"""The node's end of a relayed call: reads input frames from the client and sends output back."""
+"""The node's end of a client call that a manager relays, such as `orch exec`: reads input and sends output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FLUSH_TIMEOUT_S = 60.0
 
 
 class Stream(Protocol):
-    """The transport of a call: a gRPC stream to a manager, or a loopback for a client on this node."""
+    """The transport of a relayed call: a gRPC stream to a manager, or a loopback for a client on this node."""
 
     async def read(self) -> object:
         """Returns the next `RelayDown`, or something else at the end of the stream."""
@@ -25,7 +25,10 @@ class Stream(Protocol):
 
 
 class ClientStream:
-    """A relay stream. Several asyncio tasks may send on it, but only one may read."""
+    """The node's two-way stream to the client of a relayed call, such as an exec or a copy.
+
+    Several asyncio tasks may send on the stream, but only one may read from it.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -37,8 +40,9 @@ class ClientStream:
             await self._stream.write(dispatcher.RelayUp(output=output))
 
     async def finish(self, listening: asyncio.Task[None]) -> None:
-        """Closes the sending side and waits for `listening`, the task that reads frames, to finish.
+        """Ends the stream gracefully: closes the sending side, then waits for the reading side to end.
 
+        `listening` is the asyncio task that reads the client's frames, and gets up to `FLUSH_TIMEOUT_S` to finish.
         Cancelling the read or the call instead would discard output that is still in flight.
         """
         await self._stream.done_writing()

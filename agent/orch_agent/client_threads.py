@@ -1,4 +1,4 @@
-"""Runs the blocking calls of each client and each stack in its own threads, so that they delay nobody else."""
+"""Runs blocking calls in a separate thread pool for each client or stack, so that none can delay the others."""
 
 from __future__ import annotations
 
@@ -13,31 +13,40 @@ from orch_proto.objects_pb2 import Task
 
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
-#: How long a pool outlives a call. Without this, each task of a deploy would make the loop wait for a new thread.
+#: How long a pool is kept alive after a call is submitted. Without this, each task of a deploy would make the event
+#: loop wait for a new thread to start.
 _LINGER_S: Final = 2.0
-#: The threads of a pool exit when the last reference to it is dropped.
+#: The thread pools, by client. A pool's threads exit when the last reference to the pool is dropped.
 _pools: Final[WeakValueDictionary[str, ThreadPoolExecutor]] = WeakValueDictionary()
 
 
 async def run_for_client(client: str, function: Callable[[], _T]) -> _T:
-    """Runs a function once one of the client's threads is free."""
+    """Runs a blocking function in the client's own thread pool, and returns its result.
+
+    If all of that pool's threads are busy, the call waits for one.
+    """
     pool = _pools.setdefault(client, ThreadPoolExecutor(defaults.CLIENT_THREADS, "client"))
     loop = asyncio.get_running_loop()
     loop.call_later(_LINGER_S, lambda _pool: None, pool)
-    # A cancelled call keeps running. It must keep its pool alive, or the client would get fresh threads.
+    # If the caller is cancelled, the function keeps running. It must keep its pool alive, or the client would get a new
+    # pool and exceed its limit on threads.
     return await loop.run_in_executor(pool, lambda _pool: function(), pool)
 
 
 async def run_for_stack(task: Task, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
-    """Runs a function on files that a task's container controls. It decides how long it takes.
+    """Runs a blocking function in the thread pool of the task's stack, and returns its result.
 
-    A team's stacks count as one. Any other service or container outside a stack counts as a stack of its own.
+    Use this for work on files that the task's container controls, because the container can make such work arbitrarily
+    slow. All stacks of a team share one pool. Any other service or container outside a stack gets a pool of its own.
     """
     return await run_for_client(f"stack {task.team or task.stack_id or task.service_id}", lambda: function(*arguments))
 
 
 async def run_to_the_end(work: Callable[[], _T]) -> _T:
-    """Runs a function in a thread. A cancellation waits for it, so that the clean-up finds all that it has created."""
+    """Runs a blocking function in a thread, and waits for it to finish even if the caller is cancelled.
+
+    The cancellation is raised afterwards, so that the caller's clean-up finds everything that the function created.
+    """
     running = asyncio.ensure_future(asyncio.to_thread(work))
     try:
         return await asyncio.shield(running)

@@ -25,11 +25,11 @@ class AgentError(Exception):
 
 
 class LinkLost(AgentError):
-    """Raised when the connection to a local process breaks. Every operation is safe to retry."""
+    """Raised when the connection to the supervisor or the network process breaks. Every operation is safe to retry."""
 
 
 class LinkRefused(AgentError):
-    """Raised when a local process returns an error. ``kind`` is the process's error code."""
+    """Raised when the supervisor or the network process returns an error. ``kind`` is the process's error code."""
 
     def __init__(self, kind: str, message: str, exit_code: int | None = None) -> None:
         super().__init__(message)
@@ -48,7 +48,7 @@ class TaskFailure(AgentError):
 
 
 class RelayFailed(AgentError, AdvisedError):
-    """Raised when a relayed call fails. ``code`` is the name of a gRPC status code."""
+    """Raised when the node cannot serve a streaming call, such as an exec. ``code`` names a gRPC status code."""
 
     def __init__(self, code: str, message: str, advice: str = "") -> None:
         super().__init__(message, advice)
@@ -60,12 +60,12 @@ class HelperDied(RelayFailed):
 
     def __init__(self, message: str, advice: str = "", *, was_killed: bool = False) -> None:
         super().__init__("INTERNAL", message, advice)
-        #: Whether it got SIGKILL, which the kernel sends when the helper's cgroup runs out of memory.
+        #: Whether the helper got SIGKILL, which the kernel sends when the helper's cgroup runs out of memory.
         self.was_killed = was_killed
 
 
 class CannotServe(AgentError):
-    """Raised with the reason why this node cannot serve routes, and what to do about it."""
+    """Raised when this node cannot run HAProxy to serve routes. The message says why, and what to do about it."""
 
 
 class HaproxyError(AgentError):
@@ -78,7 +78,10 @@ class CommandRefused(HaproxyError):
 
 @contextmanager
 def closed_channel_as_error() -> Iterator[None]:
-    """Surrounds calls on the session's channel. gRPC cancels them when it closes, which would end the caller silently.
+    """A context manager that raises an error if a call to the manager is cancelled because its channel has closed.
+
+    gRPC cancels the calls on a channel that closes, and that `CancelledError` would end the calling task silently. A
+    real cancellation of the task passes through.
 
     Raises:
         RelayFailed: the block was cancelled, but its asyncio task was not.

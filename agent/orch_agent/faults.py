@@ -1,4 +1,4 @@
-"""Keeps an unexpected exception in the work on one task, service or network from stopping the agent."""
+"""Isolates unexpected exceptions, so that a failure on one task, service or network does not stop the agent."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from orch_support import loggers
 from orch_support.cancellation import CancellationGuard
 
 _log = loggers.get("worker")
-#: Periodic work fails each time, so an object is logged about once a minute.
+#: Limits the log to about one error a minute for each object, because periodic work would fail every time.
 _LOGGED: Final = RateLimit(1 / 60, 1)
 
 
 @dataclass(frozen=True, slots=True)
 class FaultBoundary:
-    """A context manager that logs an exception in its block, and suppresses it unless the task was cancelled."""
+    """A context manager that logs and suppresses an exception, so that one faulty object cannot stop the agent.
 
-    #: The task, service or network that the block works on.
+    If the asyncio task was cancelled meanwhile, the cancellation is raised instead.
+    """
+
+    #: The ID of the task, service or network that the block works on.
     object_id: str
     _guard: CancellationGuard = field(default_factory=CancellationGuard, init=False)
 

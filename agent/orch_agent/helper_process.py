@@ -1,6 +1,7 @@
-"""The agent's side of `orch_support.helper_protocol`: starts a helper, and turns its failure or death into an error.
+"""Starts helper processes for the agent, exchanges messages with them, and turns their failures into errors.
 
-A helper handles a user's data, so nothing that it sends is trusted. The size and type of each message are checked.
+This is the agent's side of `orch_support.helper_protocol`. A helper handles a user's data, so nothing that it sends is
+trusted: the size and type of each message are checked.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _QUOTED_CHARACTERS_MAX = 500
 
 
 class HelperChannel:
-    """The agent's end of the socket to a helper. Errors call the helper `name`."""
+    """The agent's end of the message socket to a helper process. `name` identifies the helper in error messages."""
 
     def __init__(self, name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._name = name
@@ -31,15 +32,15 @@ class HelperChannel:
         self.writer = writer
 
     def send(self, message: Message) -> None:
-        """Sends a message. If the helper has died, the next `receive` says so."""
+        """Sends a message to the helper without waiting. If the helper has died, the next `receive` raises an error."""
         self.writer.write(encode(message))
 
     async def receive(self, expected: Any) -> Any:
-        """Returns the helper's next message. `expected` is a class of messages, or a union of them.
+        """Waits for the helper's next message and returns it. `expected` is a message class, or a union of them.
 
         Raises:
             RelayFailed: the helper has reported a failure.
-            HelperDied: it has exited instead, or sent something else.
+            HelperDied: the helper has exited, or sent an unexpected message.
         """
         try:
             message = decode(await self.reader.readuntil(b"\n"), expected | Failure)
@@ -57,7 +58,10 @@ class HelperChannel:
 
 
 class HelperProcess(HelperChannel):
-    """A helper that is a child of the agent. An archive goes through its standard `input` or `output`."""
+    """A helper that runs as a child process of the agent, with its message channel.
+
+    Bulk data, such as a tar archive, goes through the process's standard `input` or `output`.
+    """
 
     def __init__(
         self, name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, process: asyncio.subprocess.Process
@@ -72,7 +76,12 @@ class HelperProcess(HelperChannel):
         self._errors = process.stderr
 
     async def wait_until_done(self) -> None:
-        """Waits for the exit of a helper whose only message is `Done`. Raises as `receive` does."""
+        """Waits until the helper has exited, and checks that it reported success with a `Done` message.
+
+        Raises:
+            RelayFailed: the helper has reported a failure.
+            HelperDied: the helper has exited without a result, or sent another message.
+        """
         await self.process.wait()
         await self.receive(Done)
 
@@ -89,14 +98,15 @@ class HelperProcess(HelperChannel):
 async def start_helper(
     module: str, request: Message, *, name: str, kill_wait_s: float, descriptors: Sequence[int] = ()
 ) -> AsyncIterator[HelperProcess]:
-    """Runs a module as a helper, and kills it when the block ends.
+    """Runs a Python module as a helper process, sends it a request, and kills it when the block ends.
 
     Args:
         module: the name of a module that calls `helper_protocol.serve`.
         request: what the helper is to do.
-        name: what errors call the helper.
-        kill_wait_s: how long the killed helper gets to exit. One that is stuck in the kernel may never do so.
-        descriptors: those that the request refers to.
+        name: identifies the helper in error messages.
+        kill_wait_s: how long to wait for the killed helper to exit. A helper that is stuck in the kernel may never do
+            so.
+        descriptors: the file descriptors that the request refers to, which the helper inherits.
     """
     ours, theirs = socket.socketpair()
     with theirs:
@@ -119,5 +129,6 @@ async def start_helper(
             finally:
                 with suppress(ProcessLookupError):
                     process.kill()
-                # Unread output would keep the pipes open, and a plain `wait` from returning.
+                # Drain the helper's output: unread output would keep the pipes open, and a plain `wait` would not
+                # return.
                 await run_unless(process.communicate(), asyncio.sleep(kill_wait_s))

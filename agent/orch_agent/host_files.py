@@ -1,8 +1,9 @@
-"""The files of the host that a confined process needs to run a program or to reach a server."""
+"""Lists the host files that a sandboxed process needs in order to run executables or connect to a server."""
 
 from typing import Final
 
-#: Programs such as ssh, and the libraries that they load. /usr/local is left out, because it may hold a node's state.
+#: Executables such as ssh, and the libraries that they load. /usr/local is left out, because it may contain a node's
+#: state.
 PROGRAM_FILES: Final = (
     "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/share", "/bin", "/sbin", "/lib", "/lib64", "/etc/alternatives",
     "/etc/ld.so.cache", "/etc/passwd", "/etc/group", "/dev/null", "/dev/urandom",
@@ -10,7 +11,8 @@ PROGRAM_FILES: Final = (
 _NAME_RESOLUTION: Final = (
     "/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf", "/etc/host.conf", "/etc/gai.conf", "/etc/services",
 )  # fmt: skip
-#: Where distributions keep trusted roots and TLS settings. The directories above them also hold private keys.
+#: Where distributions keep trusted root certificates and TLS settings. Their parent directories are left out, because
+#: they also contain private keys.
 _TLS: Final = (
     "/etc/ssl/certs", "/etc/ssl/cert.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/openssl.cnf", "/etc/pki/ca-trust",
     "/etc/pki/tls/certs", "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/ca-certificates",

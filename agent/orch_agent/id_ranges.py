@@ -14,19 +14,22 @@ _NOBODY = 65534
 
 @dataclass(frozen=True, slots=True)
 class IdShift:
-    """Translates IDs between a container and the host."""
+    """The mapping of user and group IDs between a container's user namespace and the host, as a fixed offset."""
 
     #: The host's ID for the container's root; 0 without a user namespace.
     root: int = 0
 
     @classmethod
     def for_task(cls, task_id: str) -> IdShift:
-        """Returns a task's range. No file on disk has these IDs, so they need not be stored or reserved."""
+        """Returns the ID mapping for a task's user namespace, whose host range is chosen by a hash of the task ID.
+
+        No file on disk has these IDs, so the range need not be stored or reserved.
+        """
         return cls(_STARTS[zlib.crc32(task_id.encode()) % len(_STARTS)])
 
     @classmethod
     def containing(cls, host_id: int) -> IdShift:
-        """Returns the range that contains a host ID, or the identity mapping if there is none."""
+        """Returns the ID mapping whose host range contains `host_id`, or the identity mapping if no task range does."""
         start = host_id - host_id % RANGE_SIZE
         return cls(start if start in _STARTS else 0)
 
@@ -35,7 +38,7 @@ class IdShift:
         return self.root + (inside if self._maps(inside) else _NOBODY)
 
     def to_container(self, host_id: int) -> int:
-        """Returns the ID that the container sees."""
+        """Translates a host user or group ID to the ID that the container sees. Unmapped IDs become `nobody`."""
         inside = host_id - self.root
         return inside if self._maps(inside) else _NOBODY
 

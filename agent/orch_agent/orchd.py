@@ -63,14 +63,19 @@ from orch_support.state_files import remove_file, write_file
 from orch_support.waiting import run_unless, wait_for_event
 
 log = loggers.get("orchd")
-GARBAGE_THRESHOLD = 20_000  # Measured in allocations. Messages are numerous and short-lived, and rarely form cycles.
+# The garbage collector's threshold, in allocations. It is high because messages are numerous and short-lived, and
+# rarely form cycles.
+GARBAGE_THRESHOLD = 20_000
 #: How long orchd waits for its manager before it tells systemd that it is ready anyway.
 _READY_WAIT_S = 20.0
 _REPEAT = "To try again, repeat the command"
 
 
 class Orchd:
-    """The node daemon, which may or may not be a member of a cluster."""
+    """The node daemon, which serves the local API and makes this node create, join, restore or leave a cluster.
+
+    While the node is in a cluster, a `ClusterNode` runs its agent and any manager process.
+    """
 
     def __init__(self, options: DaemonOptions) -> None:
         self.hostname = options.hostname
@@ -89,7 +94,8 @@ class Orchd:
         self._stopping = asyncio.Event()
         self.remove_everything = False
         self._is_powering_down = False
-        #: Never held during a wait for the manager, which has no time limit and must not block `leave_cluster`.
+        #: Serialises changes of membership. It is never held during a wait for the manager, which has no timeout and
+        #: must not block `leave_cluster`.
         self._membership_change = asyncio.Lock()
 
     @property
@@ -103,7 +109,10 @@ class Orchd:
         return self._member
 
     async def run(self) -> None:
-        """Runs until a signal or the API stops the daemon."""
+        """Runs the daemon until a signal or an API call stops it.
+
+        It serves the local API and, if the node has a saved membership, starts the agent and any manager process.
+        """
         merge_wakeups()
         free_abandoned_operations()
         loop = asyncio.get_running_loop()
@@ -194,7 +203,7 @@ class Orchd:
             proof = await previous.identity_for_rejoining(remote, request.token) if previous is not None else None
             if proof is None:
                 self._require_no_cluster("cannot join a cluster")
-            await self._addresses(request)  # refuses a bad address before the cluster has a record of this node
+            await self._addresses(request)  # Refuse a bad address before the cluster has a record of this node.
             _check_client_certificate(request)
             joined = await certificate_renewal.join(
                 remote,
@@ -239,7 +248,10 @@ class Orchd:
         return daemon.JoinClusterResponse(node_id=identity.name, role=role)
 
     async def leave_cluster(self, *, force: bool) -> list[str]:
-        """Stops this node's tasks and deletes its membership. Returns notes for the user.
+        """Leaves the cluster: demotes this node if it is a manager, stops its tasks and deletes its membership.
+
+        Returns:
+            Notes for the user about what was kept and what remains to be done.
 
         Raises:
             FailedPrecondition: the node is not in a cluster, or is a manager that the cluster depends on.
@@ -277,7 +289,7 @@ class Orchd:
             return notes
 
     async def unlock_cluster(self, key: str) -> None:
-        """Unlocks this node's manager.
+        """Restarts this node's locked manager with the key that decrypts its state, and waits until it is listening.
 
         Raises:
             FailedPrecondition: the manager is not locked.
@@ -347,7 +359,7 @@ class Orchd:
         return membership
 
     def shut_down(self, *, remove_everything: bool) -> None:
-        """Asks the daemon to exit."""
+        """Asks the daemon to exit. With `remove_everything`, it first stops all tasks and deletes the runtime state."""
         self.remove_everything = remove_everything
         self._stopping.set()
 
@@ -373,7 +385,7 @@ class Orchd:
         return None
 
     def _archive_manager_state(self) -> None:
-        """Moves aside the state of a former or half-created cluster, which a new manager must not resume."""
+        """Moves aside the manager state of a former or half-created cluster, so that it is not resumed."""
         for note in self._state.archive_manager_state():
             log.info("manager.state_archived", note=note)
 
@@ -390,7 +402,11 @@ class Orchd:
         return f"orch cluster join --token {token} {membership.advertise_address}"
 
     async def _follow_address_until_stopped(self) -> None:
-        """Restarts the agent and the manager when the host's address changes. Tasks keep running."""
+        """Watches the host's IP addresses until the daemon is asked to stop.
+
+        When the node's address changes, the agent and the manager are restarted with the new address. Tasks keep
+        running.
+        """
         changed = asyncio.Event()
         watching = self._group.create_task(watch_host(changed.set))
         stopping = self._group.create_task(self._stopping.wait())
@@ -403,7 +419,8 @@ class Orchd:
                 async with self._membership_change:
                     await member.stop()
                     await self._start_member(member.membership, ManagerStartup())
-            # A change during a join or a leave was skipped above, and no event will repeat it.
+            # An address change during a join or a leave was skipped above, and no event will repeat it, so poll in that
+            # case.
             await wait_for_event(changed, defaults.ADDRESS_CHECK_INTERVAL_MS / 1000 if is_busy else None)
         watching.cancel()
 
@@ -479,12 +496,15 @@ def _check_client_certificate(request: daemon.JoinClusterRequest) -> None:
 
 def main() -> None:
     """Runs the daemon."""
-    # Outside systemd, the soft limit is usually so low that one team's streams could reach it.
+    # Raise the limit on open files. Outside systemd, the soft limit is usually so low that one team's streams could
+    # reach it.
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     try:
         options = read_options(sys.argv[1:])
-        libnftables.load()  # Without it, the node would join a cluster and then fail to start its network process.
+        # Fail early if libnftables is missing, or the node would join a cluster and then fail to start its network
+        # process.
+        libnftables.load()
     except (RootlessError, NetworkError) as error:
         sys.exit(f"orchd: {error}")
     loggers.configure(level=options.log_level)

@@ -30,12 +30,14 @@ log = loggers.get("packets")
 
 
 class PacketConnection:
-    """Passes the packets of a connection to the requests that wait for them. Subclasses decide when and how to send.
+    """A Unix socket connection to the supervisor or the network process, which matches responses to requests.
+
+    This is a base class. Subclasses decide when to connect and how to send.
 
     Args:
         path: the process's socket.
         on_event: called on the event loop for each event. It must not block.
-        closed_message: the error of the requests in flight when the process closes the connection.
+        closed_message: the error message for the requests in flight when the process closes the connection.
     """
 
     def __init__(self, path: Path, on_event: Callable[[JsonObject], None] | None, closed_message: str) -> None:
@@ -73,7 +75,7 @@ class PacketConnection:
     def _request(
         self, operation: str, fields: Mapping[str, object], send: Callable[[bytes], None]
     ) -> tuple[int, asyncio.Future[JsonObject]]:
-        """Passes a request to `send`, and returns its sequence number and a future for its result."""
+        """Encodes a request and passes it to `send`. Returns its sequence number and a future for its response."""
         self._sequence += 1
         send(wire.encode_request(self._sequence, operation, fields))
         future: asyncio.Future[JsonObject] = asyncio.get_running_loop().create_future()
@@ -119,7 +121,7 @@ class PacketConnection:
 
 
 class PacketLink(PacketConnection):
-    """A connection to a local process that reconnects automatically.
+    """The agent's shared connection to the supervisor or the network process, which reconnects automatically.
 
     Args:
         name: the process's name in logs and errors ("runtime", "network").
@@ -153,7 +155,7 @@ class PacketLink(PacketConnection):
         return self._ready.is_set()
 
     async def run(self) -> None:
-        """Keeps the connection up until cancelled."""
+        """Connects to the process, and reconnects with backoff whenever the connection is lost, until cancelled."""
         delay_s = RECONNECT_FIRST_S
         try:
             while True:
@@ -224,7 +226,11 @@ class PacketLink(PacketConnection):
             ) from error
 
     async def call_now(self, operation: str, fields: Mapping[str, object] | None = None) -> JsonObject:
-        """Sends a request on the current connection, without a timeout. Unlike `call`, it works in ``on_connected``."""
+        """Sends a request on the current connection, and waits for the response without a timeout.
+
+        Unlike `call`, it does not wait for the link to become ready, so it can be used inside ``on_connected``. It
+        raises `LinkLost` if there is no connection.
+        """
         if self._socket is None:
             raise LinkLost(f"the {self.name} process is not connected")
         if len(self._in_flight) >= MAX_IN_FLIGHT:
@@ -258,7 +264,7 @@ class PacketLink(PacketConnection):
             asyncio.get_running_loop().add_writer(self._socket.fileno(), self._writable)
 
     def _write(self) -> bool:
-        """Sends the queued packets. Returns False if the socket would block."""
+        """Writes the queued packets to the socket. Returns True if all were sent, and False if the socket is full."""
         assert self._socket is not None
         while self._unsent:
             try:

@@ -44,7 +44,10 @@ class ContainerView:
 
 @dataclass(frozen=True, slots=True)
 class ContainerRequest:
-    """The configuration of a container before it is compiled into a plan."""
+    """The settings with which the agent asks the runtime to create a container.
+
+    `Runtime.run` compiles them into the plan that the supervisor executes.
+    """
 
     config: ContainerConfig
     rootfs: OverlayRootfs
@@ -56,7 +59,7 @@ class ContainerRequest:
     stdin_closable: bool = False
     groups: tuple[str, ...] = ()
     quota_group: str = ""
-    #: The ID of the container whose network namespace it shares.
+    #: For a sidecar, the ID of the container whose network namespace it shares.
     sidecar_target: str = ""
 
 
@@ -65,7 +68,7 @@ EventSink = Callable[[str, str, Mapping[str, str]], None]
 
 
 class Runtime:
-    """The supervisor's operations.
+    """The agent's client for the supervisor, with methods to create, start, signal and delete containers.
 
     Each method raises LinkLost if the supervisor is unreachable, in which case it is safe to retry, and LinkRefused if
     the supervisor returns an error.
@@ -116,15 +119,19 @@ class Runtime:
         await self.link.call(names.OP_RESUME, {"id": container_id}, retry=True)
 
     async def update(self, container_id: str, limits: LimitsPlan) -> None:
-        """Changes the limits of a running container atomically."""
+        """Changes the resource limits of a running container atomically."""
         await self.link.call(names.OP_UPDATE, {"id": container_id, "limits": limits}, retry=True)
 
     async def set_quota_groups(self, memory_bytes: Mapping[str, int]) -> None:
-        """Replaces the limits of all quota groups, without waiting for the link to become ready."""
+        """Replaces the memory limits of all quota groups, the cgroups that enforce teams' quotas.
+
+        `memory_bytes` has the limit for each group. The call does not wait for the link to become ready, so it can be
+        used while the agent resynchronises with the supervisor.
+        """
         await self.link.call_now(names.OP_SET_GROUPS, {"memory_bytes": memory_bytes})
 
     async def helper_cgroups(self, quota_group: str) -> list[str]:
-        """Returns the cgroups in which a process's memory is charged to a quota group."""
+        """Returns the cgroup directories that a helper process joins to charge its memory to a team's quota."""
         return list((await self.link.call(names.OP_HELPER_CGROUPS, {"group": quota_group}, retry=True))["paths"])
 
     async def delete(self, container_id: str) -> None:
@@ -136,7 +143,10 @@ class Runtime:
                 raise
 
     async def delete_now(self, container_id: str) -> None:
-        """Removes a container without waiting for the link to become ready."""
+        """Force-removes a container without waiting for the link to the supervisor to become ready.
+
+        Unlike `delete`, it can be used while the agent resynchronises with the supervisor, and does not retry.
+        """
         await self.link.call_now(names.OP_DELETE, {"id": container_id, "force": True})
 
     async def execute(
@@ -169,17 +179,17 @@ class Runtime:
         return protocol.parse_exec(response)
 
     async def containers(self) -> dict[str, ContainerView]:
-        """Returns all containers by ID, without waiting for the link to become ready."""
+        """Returns the state of all the supervisor's containers by ID, without waiting for the link to become ready."""
         response = await self.link.call_now(names.OP_LIST, {"brief": True})
         views = (view_from_state(protocol.parse_state(entry)) for entry in response["containers"])
         return {view.id: view for view in views}
 
     async def subscribe(self) -> None:
-        """Subscribes to events on the current connection."""
+        """Asks the supervisor to send container events, such as exits, on the current connection."""
         await self.link.call_now(names.OP_SUBSCRIBE)
 
     async def stats(self, ids: list[str] | None = None) -> list[protocol.ContainerStats]:
-        """Returns the counters of all running containers, or of those with these IDs, which must exist."""
+        """Returns resource usage statistics for all running containers, or for the given `ids`, which must exist."""
         response = await self.link.call(names.OP_STATS, {"ids": ids}, timeout_s=STATS_WAIT_S)
         return [protocol.parse_stats(entry) for entry in response["stats"]]
 

@@ -1,4 +1,4 @@
-"""Lets concurrent callers share one run of the same work."""
+"""Deduplicates concurrent runs of the same asynchronous work, like Go's `singleflight`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ _Result = TypeVar("_Result")
 
 
 class SingleFlight(Generic[_Result]):
-    """The work in progress, by key. Results are not cached."""
+    """Deduplicates concurrent asynchronous work: callers with the same key share one run and its result.
+
+    Results are not cached, so a later call with that key runs the work again.
+    """
 
     def __init__(self) -> None:
         self._running: dict[Hashable, asyncio.Task[_Result]] = {}
 
     async def run(self, key: Hashable, start: Callable[[], Coroutine[Any, Any, _Result]]) -> _Result:
-        """Returns the result of the work under `key`, or raises its error. Calls `start` if none is in progress.
+        """Starts the work for `key` by calling `start`, or joins the run in progress, and returns its result.
 
-        The work continues even if every caller is cancelled.
+        If the work fails, every caller gets its error. The work continues even if every caller is cancelled.
         """
         if key not in self._running:
             self._running[key] = asyncio.create_task(start(), name=str(key))
@@ -28,4 +31,4 @@ class SingleFlight(Generic[_Result]):
     def _finish(self, key: Hashable) -> None:
         done = self._running.pop(key)
         if not done.cancelled():
-            done.exception()  # mark it as retrieved, because all callers may have been cancelled
+            done.exception()  # Mark the exception as retrieved, because all callers may have been cancelled.

@@ -1,7 +1,7 @@
-"""Connects a client to a task's output and, if it was kept open, to its input (`orch attach`).
+"""Connects a client to a task's output, and to its standard input if that was kept open (`orch attach`).
 
-The supervisor forwards output through pipes that outlive it and hands over the write end of the input, so an
-attachment survives a supervisor restart.
+The supervisor forwards output through pipes that outlive the supervisor process, and passes the write end of the input
+to the agent. An attachment therefore survives a restart of the supervisor.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ EXIT_TIMEOUT_S = 15.0
 
 
 class Attachment(StreamForwarder):
-    """A client that is attached to a task.
+    """One `orch attach` session, which forwards the standard streams of a task's main process to a client.
 
     Args:
         call: the client's request.
@@ -90,12 +90,18 @@ class Attachment(StreamForwarder):
             log.info("attach.signal_failed", task=task_id, why=str(error))
 
     def end_input(self) -> None:
-        """Closes the task's input if `stdin_once` is set. Otherwise the input stays open for other clients."""
+        """Handles the end of the client's input by closing the task's standard input, if `stdin_once` is set.
+
+        Otherwise the task's input stays open for other clients.
+        """
         if self._controller.task.spec.standalone.stdin_once:
             super().end_input()
 
     async def _attach_at_start(self, listening: asyncio.Task[None]) -> None:
-        """Acknowledges the request immediately, then attaches just before the process starts."""
+        """Attaches the client to a container that has not started yet, so that no output is missed.
+
+        The request is acknowledged immediately. The container's start is then delayed until the streams are connected.
+        """
         spec = self._controller.task.spec.container
         async with self._controller.start_gate.delay_start() as opened:
             await self._confirm(terminal=spec.tty, stdin=spec.open_stdin and not self._call.no_stdin)
@@ -132,8 +138,8 @@ class Attachment(StreamForwarder):
                     )
                     offered = await response
                     if task.spec.standalone.stdin_once and not self._call.no_stdin:
-                        # This client now holds the only write end, so the task also sees end of file if the client
-                        # dies.
+                        # Make the supervisor close its copy of the input pipe. This attachment then has the only write
+                        # end, so the task sees end of file even if the client dies.
                         await supervisor.call(names.OP_CLOSE_INPUT, {"id": task.id})
             except BaseException:
                 self.close()
@@ -157,7 +163,10 @@ class Attachment(StreamForwarder):
             self.resize(self._call.rows, self._call.columns)
 
     async def _report_exit(self) -> None:
-        """Reports why the streams closed: either the task exited or the runtime was restarted."""
+        """Sends the task's exit code to the client after the task's output streams have closed.
+
+        If the task does not exit within `EXIT_TIMEOUT_S`, the client is told that a restart of the runtime detached it.
+        """
         try:
             async with asyncio.timeout(EXIT_TIMEOUT_S):
                 await self._controller.output_closed.wait()
@@ -170,7 +179,10 @@ class Attachment(StreamForwarder):
 
 
 def _enlarge_pipe(pipe: int) -> None:
-    """Enlarges a pipe to absorb short client stalls. The size is unchanged if the kernel's limit is lower."""
+    """Enlarges a pipe's buffer to `PIPE_BYTES`, so that it absorbs output while the client stalls briefly.
+
+    The size stays unchanged if the kernel's limit is lower.
+    """
     try:
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except PermissionError:

@@ -20,10 +20,10 @@ EXIT_TIMEOUT_S = 5.0
 
 
 async def send_archive(request: CopyOut | PackRoot | PackChanges, send: Callable[[bytes], Awaitable[object]]) -> None:
-    """Passes an archive of a container's files to `send` in chunks.
+    """Runs a helper process that creates a tar archive of a container's files, and streams it to `send`.
 
     Raises:
-        RelayFailed: the helper could not create it.
+        RelayFailed: the helper could not create the archive.
     """
     async with _start(request) as helper:
         while data := await helper.output.read(FRAME_BYTES):
@@ -32,7 +32,7 @@ async def send_archive(request: CopyOut | PackRoot | PackChanges, send: Callable
 
 
 async def receive_archive(request: CopyIn, client: ClientStream) -> None:
-    """Asks the client for its archive, and extracts it in a container.
+    """Receives a tar archive from the client, and has a helper process extract it in a container.
 
     Raises:
         RelayFailed: the client disconnected or stalled, or the helper could not extract the files.
@@ -43,7 +43,7 @@ async def receive_archive(request: CopyIn, client: ClientStream) -> None:
             await _feed(helper, client)
         except TimeoutError as error:
             raise RelayFailed("CANCELLED", "the copy has stalled; the files received so far were kept") from error
-        except (BrokenPipeError, ConnectionResetError):  # The helper has stopped reading, and reports why.
+        except (BrokenPipeError, ConnectionResetError):  # The helper has stopped reading. Its result says why.
             await _wait_until_done(helper)
 
 

@@ -13,14 +13,19 @@ from typing import Any, TypeVar
 from orch_runtime import pipe_server
 
 _Result = TypeVar("_Result")
-#: Holds the pipes that a container has too, and could keep locked. The functions below go through it for those.
+#: The pipe server, a separate process that holds the pipes shared with containers. A container can keep such a pipe
+#: locked, which would block the agent, so the functions below do their I/O on these pipes through the server.
 PIPES = pipe_server.PipeServer()
 
 
 async def _call(
     call: Callable[[int, Any], _Result], descriptor: int, argument: int | bytes, closed: asyncio.Event
 ) -> _Result:
-    """Reads or writes once. Raises BrokenPipeError if the pipe stays locked after ``closed`` is set."""
+    """Performs one `os.read` or `os.write` on a descriptor, through the pipe server if the server holds it.
+
+    Raises:
+        BrokenPipeError: the container keeps the pipe locked after ``closed`` is set.
+    """
     channel = PIPES.channels.get(descriptor)
     if channel is None:
         return call(descriptor, argument)
@@ -35,14 +40,14 @@ async def _call(
     except TimeoutError:
         raise BrokenPipeError from None
     finally:
-        if channel.fileno() >= 0:  # otherwise `close_descriptor` has done this
+        if channel.fileno() >= 0:  # If the channel is closed, `close_descriptor` has already removed the reader.
             loop.remove_reader(channel)
     result: _Result = pipe_server.response(channel)
     return result
 
 
 def close_descriptor(descriptor: int) -> None:
-    """Stops watching a descriptor and closes it."""
+    """Removes a descriptor from the event loop and closes it, through the pipe server if the server holds it."""
     loop = asyncio.get_running_loop()
     loop.remove_reader(descriptor)
     loop.remove_writer(descriptor)
@@ -54,13 +59,15 @@ def close_descriptor(descriptor: int) -> None:
 
 
 async def read_some(descriptor: int, closed: asyncio.Event) -> bytes:
-    """Waits for data and returns it. Returns b"" at end of file, or if ``closed`` is set and no data is left.
+    """Waits until data can be read from a non-blocking descriptor, and returns one chunk.
 
-    A terminal reports EIO instead of end of file once its process has exited.
+    Returns b"" at end of file, or if ``closed`` is set and no data is left. EIO also counts as end of file, because a
+    terminal reports it once its process has exited.
     """
     loop = asyncio.get_running_loop()
     while True:
-        was_closed = closed.is_set()  # The process can write and exit while the response is on its way.
+        # Check before reading: the process can write and exit while the pipe server's response is on its way.
+        was_closed = closed.is_set()
         try:
             return await _call(os.read, descriptor, pipe_server.CHUNK_BYTES, closed)
         except BlockingIOError:
@@ -79,7 +86,10 @@ async def read_some(descriptor: int, closed: asyncio.Event) -> bytes:
 
 
 async def write_all(descriptor: int, data: bytes, closed: asyncio.Event) -> bool:
-    """Writes all data. Returns False if the reader is gone, or if ``closed`` is set while the write is blocked."""
+    """Writes all of `data` to a non-blocking descriptor, waiting whenever it is full.
+
+    Returns True on success, and False if the reader is gone or if ``closed`` is set while the write is blocked.
+    """
     loop = asyncio.get_running_loop()
     rest = memoryview(data)
     while rest:

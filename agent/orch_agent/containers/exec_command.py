@@ -18,19 +18,19 @@ from orch_agent.runtime import EventSink
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
 
-#: Limits the client's text that the event history keeps.
+#: The maximum length of the client-supplied text (exec ID, executable) that is stored in the event history.
 _EVENT_TEXT_LENGTH = 256
 
 
 class Command(StreamForwarder):
-    """A command that runs in a container on behalf of a client.
+    """One `orch exec` session: a command that runs in a container, with its streams forwarded to a client.
 
     Args:
         call: the command and its options.
         client: the stream to the client.
         supervisor: the supervisor connection. Closing it kills the command unless the client has detached.
-        record_event: receives the events of the command.
-        owner: the task's team, whose share of the node's commands this one counts against.
+        record_event: receives the command's `exec_create`, `exec_start` and `exec_die` events.
+        owner: the task's team. The command counts against that team's share of the node's limit on commands.
     """
 
     def __init__(
@@ -50,13 +50,15 @@ class Command(StreamForwarder):
         self._id = call.exec_id[:_EVENT_TEXT_LENGTH] or secrets.token_hex(32)
 
     async def run(self) -> None:
-        """Runs the command until it exits or the client disconnects. A detached command outlives the agent.
+        """Starts the command and forwards its streams until it exits or the client disconnects.
+
+        If the client detaches, the command keeps running, even after the agent exits.
 
         Raises:
             LinkLost: the runtime is unreachable.
         """
         response = await (self._start_with_terminal() if self._call.tty else self._start_with_pipes())
-        # Arguments can contain passwords, and every role can read events.
+        # Events name only the executable, because arguments can contain passwords and every role can read events.
         program = self._call.command[0][:_EVENT_TEXT_LENGTH] if self._call.command else ""
         for action in ("exec_create", "exec_start"):
             self._record_event(self._call.task_id, f"{action}: {program}", {"execID": self._id})
@@ -81,13 +83,17 @@ class Command(StreamForwarder):
             self.close()
 
     async def _detach(self) -> None:
-        """Hands the command's streams to the supervisor, which discards the output so that the command never blocks."""
+        """Leaves the command running in the background, without a client.
+
+        The command's output streams are passed to the supervisor, which discards the output so that the command never
+        blocks.
+        """
         self.end_input()
         fields = {"exec": self._sequence}
         _, detached = self._supervisor.send(names.OP_EXEC_DETACH, fields, [fd for fd, _ in self.outputs])
         with suppress(LinkRefused):  # The command has already exited.
             await detached
-        if self.detached:  # Otherwise the client is gone.
+        if self.detached:  # Acknowledge only an explicit detach. Otherwise the client has disconnected.
             await self._client.send(calls.RelayOutput(result=calls.RelayResult()))
 
     def _fields(self) -> dict[str, Any]:
@@ -164,7 +170,10 @@ class Command(StreamForwarder):
             return  # The command has already exited; its result reports that.
 
     async def _finish(self, response: asyncio.Future[dict[str, Any]]) -> None:
-        """Sends the remaining output and the exit status. Does not wait for children that keep the streams open."""
+        """Sends the client the remaining output and the exit code of the command, or the error that ended it.
+
+        Does not wait for child processes that keep the output streams open.
+        """
         self._closed.set()
         try:
             result = response.result()

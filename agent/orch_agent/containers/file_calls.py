@@ -1,4 +1,4 @@
-"""Serves the calls about a container's files: copies, changes, exports and commits."""
+"""Serves client calls that access a container's files: `cp`, `diff`, `export` and `commit`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ from orch_runtime import names
 
 
 class FileCalls:
-    """Reads and writes the files of this node's containers. Its methods raise as `ContainerRoots.open` does."""
+    """Serves the client calls that read or write the files of this node's containers.
+
+    Its methods raise the same errors as `ContainerRoots.open`.
+    """
 
     def __init__(self, worker: Worker, context: TaskContext, record_event: Callable[[Task, str], None]) -> None:
         self._roots = ContainerRoots(worker, context)
@@ -42,7 +45,11 @@ class FileCalls:
         self._record_event = record_event
 
     async def serve(self, kind: str, call: calls.RelayCall, client: ClientStream) -> None:
-        """Serves a call other than a commit, which is an image job."""
+        """Serves a call that copies, exports or stats a container's files, or lists their changes.
+
+        `kind` is the name of the field that is set in `call`. Commits are not served here: they are image jobs, which
+        use `write_changes`.
+        """
         result = calls.RelayResult()
         async with self._roots.open(getattr(call, kind).task_id) as root:
             match kind:
@@ -77,13 +84,18 @@ class FileCalls:
             quota_cgroups=tuple(await self._context.runtime.helper_cgroups(quota_group)),
             layer=await asyncio.to_thread(self._layer_limit, root.task),
         )
-        # Each copy measures the free room once, and nothing watches the layer of a stopped container.
+        # Serialise copies into a size-limited standalone container. Each copy measures the free space only once, and
+        # nothing monitors the layer of a stopped container.
         copy_lock = _copy_locked(root) if request.layer and is_standalone(root.task) else nullcontext()
         async with copy_lock, self._context.freezes.thawed(root.task):
             await receive_archive(request, client)
 
     async def write_changes(self, call: calls.ImageCommitCall, file: IO[bytes]) -> Commit:
-        """Writes a container's changes to a file as a layer, and returns the work that commits it."""
+        """Writes a container's file changes to `file` as an image layer, which is the first step of a commit.
+
+        The container is paused meanwhile if the call asks for that. Returns the request for the image job that turns
+        the layer into an image.
+        """
         try:
             given = json.loads(call.config_json or "{}")
         except (ValueError, RecursionError) as error:
@@ -104,7 +116,7 @@ class FileCalls:
     @asynccontextmanager
     async def _paused(self, root: ContainerRoot, *, is_wanted: bool) -> AsyncIterator[None]:
         async def set_paused(run: TaskController, operation: str) -> None:
-            with suppress(LinkRefused):  # It has exited.
+            with suppress(LinkRefused):  # The container has exited.
                 await self._context.runtime.link.call(operation, {"id": run.task.id}, retry=True)
                 run.tracker.record_pause(paused=operation == names.OP_PAUSE)
 
@@ -114,7 +126,8 @@ class FileCalls:
                 yield
                 return
             marker = self._context.records.commit_pause(run.task.id)
-            marker.touch()  # If this process dies, the next one resumes the container.
+            # If the agent dies during the commit, this marker makes the next agent resume the container.
+            marker.touch()
             try:
                 await set_paused(run, names.OP_PAUSE)
                 yield
@@ -124,19 +137,25 @@ class FileCalls:
                     marker.unlink(missing_ok=True)
 
     def leave_pause_to_user(self, task_id: str) -> None:
-        """Keeps a commit in progress from resuming a container that a user has paused or resumed."""
+        """Prevents a commit in progress from resuming the task's container when the commit ends.
+
+        Called when a user pauses or resumes the container, so that the commit does not undo the user's choice.
+        """
         self._context.records.commit_pause(task_id).unlink(missing_ok=True)
 
     def _layer_limit(self, task: Task) -> tuple[str, int] | None:
-        """Returns the limit that a copy must observe. A layer with a file system of its own enforces it."""
+        """Returns the directory of a task's writable layer, and the size limit in bytes that a copy must enforce.
+
+        Returns None if the layer has its own file system, which enforces the limit.
+        """
         upper, _, _ = self._context.preparer.layers(task)
         limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
         return None if upper.parent.is_mount() else (str(upper), limit_bytes)
 
     async def _cgroups(self, root: ContainerRoot) -> tuple[str, ...]:
-        """Returns the cgroups of a container, or nothing if it does not run."""
+        """Returns the cgroup directories of a container, or an empty tuple if it is not running."""
         if root.run:
-            with suppress(LinkRefused):  # It has exited.
+            with suppress(LinkRefused):  # The container has exited.
                 response = await self._context.runtime.link.call(names.OP_HELPER_CGROUPS, {"id": root.run.task.id})
                 return tuple(response["paths"])
         return ()
@@ -168,7 +187,7 @@ async def _send_to_client(request: CopyOut | PackRoot, client: ClientStream) -> 
 
 
 def _settings(task: Task, node: NodeFacts) -> dict[str, object]:
-    """Returns the settings of a container that an image can hold, in the form of an image's configuration."""
+    """Returns the container settings that a commit stores in the new image, in the format of an image's `config`."""
     spec = task.spec.container
     health = spec.healthcheck
     anonymous = (mount for mount in spec.mounts if mount.type == types.MOUNT_TYPE_VOLUME and not mount.source)

@@ -1,4 +1,7 @@
-"""Inspects the files of a container, which may modify them at any time."""
+"""Stats a path in a container, and lists the files that differ from its image (`docker diff`).
+
+The container may modify its files at any time while they are inspected.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,16 @@ from orch_kernel.mounts import open_in_root
 from orch_proto.node_pb2 import FileChange, PathStat
 
 _MAX_DEPTH: Final = 200
-#: Keeps the list small enough to fit in one message.
+#: The size limit of a list of changes, which keeps it small enough to fit in one message.
 _MAX_CHANGES_BYTES: Final = 3 << 20
 INIT_FILES: Final = ("/.dockerenv", "/etc/mtab")
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def stat_path(root: int, path: str) -> PathStat:
-    """Describes a path inside the directory with the descriptor `root`.
+    """Returns the mode, size, modification time and symlink target of a path in a container.
+
+    `root` is a descriptor of the container's root directory. If the path is a symlink, the link itself is described.
 
     Raises:
         RelayFailed: the path cannot be resolved.
@@ -65,16 +70,23 @@ def mount_targets(pid: int) -> set[str]:
 
 
 def list_changes(upper: Path, lower: Sequence[str], mounted: Collection[str]) -> list[FileChange]:
-    """Compares a writable layer with its image. Omits what the node created: mount points and the init files.
+    """Returns the files that a container has added, modified or deleted relative to its image, sorted by path.
+
+    Files that the node created are omitted: mount points and `INIT_FILES`.
+
+    Args:
+        upper: the directory of the container's writable layer.
+        lower: the directories of the image's layers.
+        mounted: the container's mount points.
 
     Raises:
-        RelayFailed: the list is too long.
+        RelayFailed: the list is too long for one message.
     """
     changes = []
     size_bytes = 0
     original = MergedTree(lower).root() if lower else None
     for change in _compare(str(upper), "", original, {*mounted, *INIT_FILES}, is_replaced=False):
-        size_bytes += change.ByteSize() + 5  # with its tag and length
+        size_bytes += change.ByteSize() + 5  # plus the protobuf tag and length
         if size_bytes > _MAX_CHANGES_BYTES:
             raise RelayFailed("RESOURCE_EXHAUSTED", "too many files have changed; run find in the container instead")
         changes.append(change)
@@ -84,7 +96,11 @@ def list_changes(upper: Path, lower: Sequence[str], mounted: Collection[str]) ->
 def _compare(
     location: str, path: str, original: Node | None, omitted: set[str], *, is_replaced: bool
 ) -> Iterator[FileChange]:
-    """Yields the changes under one directory. Walks the tree by file descriptor and never follows links."""
+    """Yields the differences from the image under one directory of a container's writable layer.
+
+    `location` is the directory on the host, `path` its path in the container, and `original` its counterpart in the
+    image, if any. Walks the tree by file descriptor and never follows symlinks.
+    """
     try:
         descriptor = os.open(location, _DIRECTORY_FLAGS)
     except (FileNotFoundError, NotADirectoryError):
@@ -113,7 +129,8 @@ def _compare_entry(
         status = entry.lstat()
     except FileNotFoundError:
         return
-    # The layer has the parents of what the node created. They count only if something else in them has changed.
+    # The layer contains the parent directories of the files that the node created. Such a directory is listed only if
+    # something else in it has changed.
     is_listed = not any(omitted_path.startswith(f"{path}/") for omitted_path in omitted)
     if stat.S_ISDIR(status.st_mode) and path.count("/") < _MAX_DEPTH:
         for change in _compare(str(entry), path, original, omitted, is_replaced=is_replaced):

@@ -1,4 +1,4 @@
-"""Joins a client's stream to one TCP connection to a task (`orch port-forward`)."""
+"""Forwards one TCP connection between a client's stream and a port of a task (`orch port-forward`)."""
 
 from __future__ import annotations
 
@@ -14,12 +14,19 @@ from orch_proto import node_pb2 as calls
 from orch_support.sockets import reset_on_close
 
 _CONNECT_WAIT_S = 10.0
-#: The leader buffers a number of frames for each connection that is not being read.
+#: The largest frame that is sent. The leader buffers a number of frames for each connection whose client is not
+#: reading.
 _READ_BYTES = 65536
 
 
 async def forward_connection(connect: Connector, port: int, client: ClientStream) -> None:
-    """Copies data until both sides have closed or one fails. Raises `RelayFailed` if it cannot connect, or stalls."""
+    """Connects to a task's TCP port, and copies data between that connection and the client.
+
+    Returns once both sides have closed or one has failed.
+
+    Raises:
+        RelayFailed: the connection cannot be made, or the task has stopped reading from it.
+    """
     try:
         async with asyncio.timeout(_CONNECT_WAIT_S):
             connection = await connect(port)
@@ -43,18 +50,24 @@ async def forward_connection(connect: Connector, port: int, client: ClientStream
                 listening.result()
         finally:
             if not input_ended.is_set():
-                reset_on_close(connection)  # The task must not mistake an interruption for the end of its input.
+                # Close with a TCP reset, so that the task does not mistake an interruption for the end of its input.
+                reset_on_close(connection)
             listening.cancel()
             copying.cancel()
             await asyncio.gather(listening, copying, return_exceptions=True)
 
 
 async def _copy_input(client: ClientStream, connection: socket.socket, ended: asyncio.Event) -> None:
-    """Returns when the client has disconnected. Sets `ended` when no more data can follow."""
+    """Copies the client's data to the task's connection, until the client disconnects.
+
+    Sets `ended` once no more data can be sent: the client has ended its input, or a write has failed.
+    """
     while (frame := await client.next_input()) is not None:
         try:
             if not frame.end_of_data:
-                async with asyncio.timeout(defaults.STALLED_STREAM_MS / 1000):  # a disconnect waits behind this frame
+                # The write needs a timeout, because a client's disconnect is not noticed until this frame has been
+                # written.
+                async with asyncio.timeout(defaults.STALLED_STREAM_MS / 1000):
                     await asyncio.get_running_loop().sock_sendall(connection, frame.data)
                 continue
             connection.shutdown(socket.SHUT_WR)
@@ -63,14 +76,18 @@ async def _copy_input(client: ClientStream, connection: socket.socket, ended: as
                 "CANCELLED", "the task has stopped reading from the connection; check its logs"
             ) from error
         except OSError:
-            pass  # `_copy_output` reports it
+            pass  # `_copy_output` reports the failure.
         ended.set()
 
 
 async def _copy_output(
     client: ClientStream, connection: socket.socket, input_ended: asyncio.Event, port: int
 ) -> calls.RelayOutput:
-    """Returns the call's last message."""
+    """Copies data from the task's connection to the client, until the task closes the connection or it fails.
+
+    Returns the final message for the caller to send: an error, or an empty result once the client's input has ended
+    too.
+    """
     try:
         while data := await asyncio.get_running_loop().sock_recv(connection, _READ_BYTES):
             await client.send(calls.RelayOutput(data=data))

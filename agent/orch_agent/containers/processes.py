@@ -14,7 +14,7 @@ from orch_support.text import is_decimal
 MAX_PASSWD_BYTES = 1 << 20
 MAX_COMMAND_BYTES = 4096
 _PSEUDO_TERMINAL_MAJORS = range(136, 144)
-# Positions in /proc/PID/stat, counted from the field after the program's name.
+# Field positions in /proc/PID/stat, counted from the field after the executable's name.
 _PARENT = 1
 _TERMINAL = 4
 _USER_TICKS = 11
@@ -24,12 +24,13 @@ _RESIDENT_PAGES = 21
 
 
 def read_processes(pids: Iterable[int], container_pid: int, started_at_unix_ms: int) -> list[calls.ContainerProcess]:
-    """Reads process details from /proc, skipping processes that have exited.
+    """Returns the details of a container's processes from /proc, skipping processes that have exited.
 
     Args:
         pids: the container's processes, as host PIDs.
-        container_pid: the main process. User names come from its /etc/passwd.
-        started_at_unix_ms: when the container started. Its first process may have been forked long before.
+        container_pid: the host PID of the main process. User names come from its /etc/passwd.
+        started_at_unix_ms: when the container started. No process is shown as older than this, because the first
+            process may have been forked long before.
     """
     names = user_names(container_pid)
     boot_ms = _boot_time_ms()
@@ -63,7 +64,10 @@ def user_names(container_pid: int) -> dict[int, str]:
 
 
 def _read_process(pid: int, boot_ms: int, names: dict[int, str]) -> tuple[calls.ContainerProcess, int]:
-    """Returns a process and the host PID of its parent. See /proc/pid/stat in proc(5)."""
+    """Reads one process's details from /proc, and returns them with the host PID of its parent.
+
+    See /proc/pid/stat in proc(5).
+    """
     directory = Path(f"/proc/{pid}")
     text = (directory / "stat").read_text(encoding="utf-8", errors="replace")
     # The name is in parentheses, and may itself contain spaces and parentheses.

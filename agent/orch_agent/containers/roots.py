@@ -1,7 +1,8 @@
-"""Opens the files of a container, whether it runs or not (docs/decisions/0080-files-of-stopped-containers.md).
+"""Gives the agent access to the file system of a container, whether it is running or stopped.
 
-A writable layer must never be mounted twice. All calls for one container therefore share one `ContainerRoot`, and its
-next run waits until the last of them has ended.
+A writable layer must never be mounted twice. All concurrent calls for one container therefore share one
+`ContainerRoot`, and the container cannot start again until the last of those calls has ended. See
+docs/decisions/0080-files-of-stopped-containers.md.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from orch_proto.types_pb2 import MOUNT_TYPE_TMPFS, TASK_STATE_REMOVE
 from orch_runtime import names
 
 _WAIT_S: Final = 60.0
-#: Settings that only the process needs. They must not keep its files from being opened.
+#: The container settings that only its process needs. They are cleared when a stopped container's files are mounted, so
+#: that they cannot make the mount fail.
 _PROCESS_SETTINGS: Final = (
     "secret_env",
     "devices",
@@ -46,25 +48,28 @@ _PROCESS_SETTINGS: Final = (
 
 @dataclass(slots=True)
 class ContainerRoot:
-    """The mounts of a container. They stay in place while this is open, even if the container exits."""
+    """An open handle on a container's file system, shared by all calls that are using the container's files.
+
+    The container's mounts stay in place while the handle is open, even if the container exits.
+    """
 
     task: Task
     #: Descriptors of the root directory and of the mount namespace.
     directory: int = -1
     namespace: int = -1
     mount_points: set[str] = field(default_factory=set)
-    #: The run that the mounts belong to. None if the container was not running.
+    #: The controller of the running task that the mounts belong to. None if the container was not running.
     run: TaskController | None = None
     #: Held while the root is being opened, and while a commit keeps the container paused.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    #: Held by a copy into a standalone container, so that the next one sees how much room is left.
+    #: Held during a copy into a standalone container, so that the next copy sees how much space is left.
     copy_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     references: int = 0
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
 
 
 class ContainerRoots:
-    """The open roots of this node's containers."""
+    """Opens the file systems of this node's containers, keeping one reference-counted `ContainerRoot` for each."""
 
     def __init__(self, worker: Worker, context: TaskContext) -> None:
         self._worker = worker
@@ -73,16 +78,20 @@ class ContainerRoots:
 
     @asynccontextmanager
     async def open(self, task_id: str) -> AsyncIterator[ContainerRoot]:
-        """Yields the root of a running task, or of the standalone container that the task is any run of.
+        """Opens the file system of a task's container, and yields a handle on it.
+
+        The task must be running, or be any run of a standalone container. A stopped standalone container's files are
+        mounted for as long as the handle is in use.
 
         Raises:
             RelayFailed: there is no such container, or it takes too long to start or to exit.
-            TaskFailure, LinkRefused: its files cannot be mounted.
+            TaskFailure, LinkRefused: the container's files cannot be mounted.
         """
         task = self._task(task_id)
         key = container_key(task)
         await _wait_while(lambda: key not in self._roots and self._is_busy(key))
-        root = self._roots.setdefault(key, ContainerRoot(self._task(task_id)))  # It may have been removed meanwhile.
+        # Look the task up again, because it may have been removed during the wait.
+        root = self._roots.setdefault(key, ContainerRoot(self._task(task_id)))
         if not root.references:
             root.cleanup.enter_context(self._context.open_layers.hold(key))
             runs = self._runs(key)
@@ -111,21 +120,27 @@ class ContainerRoots:
         return [run for run in self._worker.controllers.values() if run.uses_layer and container_key(run.task) == key]
 
     def _is_busy(self, key: str) -> bool:
-        """Returns whether the layer of a container without an open root may be mounted, but cannot be entered."""
-        if key in self._context.open_layers:  # Its last root is still being closed.
+        """Returns whether a container is in transition, so that opening its file system has to wait.
+
+        This is the case when its writable layer may be mounted, but there is no running process through which to reach
+        the mounts. Only called for a container that has no open `ContainerRoot`.
+        """
+        if key in self._context.open_layers:  # The previous `ContainerRoot` is still being closed.
             return True
-        if not self._worker.has_adopted_tasks:  # After a restart, the agent does not know yet what runs.
+        # After a restart, the agent does not know yet which containers are running.
+        if not self._worker.has_adopted_tasks:
             return True
         return any(not _is_running(run) for run in self._runs(key))
 
     async def _mount(self, root: ContainerRoot) -> None:
-        if root.directory >= 0:  # Another call has opened it while this one waited for the lock.
+        if root.directory >= 0:  # Another call opened the root while this call waited for the lock.
             return
         if root.run and await self._enter(root, root.run.task.id):
             return
         if not is_standalone(root.task):
             raise RelayFailed("FAILED_PRECONDITION", "the container is not running; check it with orch ps -a")
-        await _wait_while(lambda: root.run and root.run.uses_layer)  # It has just exited.
+        # If the container has just exited, wait until its task has released the layer.
+        await _wait_while(lambda: root.run and root.run.uses_layer)
         root.run = None
         stand_in, dependencies = _stand_in(root.task, self._context.preparer.node())
         preparer, runtime = self._context.preparer, self._context.runtime
@@ -140,7 +155,10 @@ class ContainerRoots:
             await runtime.delete(stand_in.id)  # The open namespace keeps the mounts in place.
 
     async def _enter(self, root: ContainerRoot, container_id: str) -> bool:
-        """Opens the mounts of one of the runtime's containers. Returns False if it has exited."""
+        """Opens a container's root directory and mount namespace through /proc, and stores the descriptors in `root`.
+
+        Returns False if the container has exited.
+        """
 
         async def current_pid() -> int:
             state = await self._context.runtime.link.call(names.OP_STATE, {"id": container_id}, retry=True)
@@ -174,7 +192,7 @@ async def _wait_while(condition: Callable[[], object]) -> None:
 
 
 def _keeps_files(task: Task) -> bool:
-    """Returns whether a task has its files even while it does not run."""
+    """Returns whether a task's files are kept while it is stopped, as for a standalone container until removal."""
     return is_standalone(task) and task.desired_state < TASK_STATE_REMOVE
 
 
@@ -183,7 +201,10 @@ def _is_running(run: TaskController) -> bool:
 
 
 def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
-    """Returns a task with the same mounts that is never started. Its secrets and configs are empty."""
+    """Returns a placeholder task, with its dependencies, that is used to mount a stopped container's files.
+
+    The placeholder has the same mounts as `task`, but is never started. Its secrets and configs are empty.
+    """
     stand_in = copy.deepcopy(task)
     stand_in.id = STAND_IN_PREFIX + new_id()
     stand_in.spec.log_driver.Clear()
@@ -199,7 +220,8 @@ def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
         mount.source = expand(mount.source, task, node)
         mount.target = expand(mount.target, task, node)
         if mount.type == MOUNT_TYPE_TMPFS:
-            mount.tmpfs.size_bytes = defaults.SHM_SIZE_BYTES  # No memory limit of the task bounds it here.
+            # The placeholder has no memory limit that would cap the size of the tmpfs.
+            mount.tmpfs.size_bytes = defaults.SHM_SIZE_BYTES
     return stand_in, TaskDependencies(
         secrets={use.secret_id: Secret() for use in spec.secrets},
         configs={use.config_id: Config() for use in spec.configs},

@@ -1,4 +1,4 @@
-"""Serves relayed calls that target a container."""
+"""Serves the client calls that operate on one of this node's containers, such as exec, cp and attach."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from orch_support.fair_share import FairPermits
 #: The kinds of RelayCall that are served here.
 KINDS = frozenset({"exec", "processes", "pause", "kill", "attach", "port_forward", *FILE_CALLS})
 MAX_CALLS = 128
-#: Counted apart, so that a pool of database connections cannot keep exec out.
+#: Port forwards have their own limit, so that a pool of database connections cannot crowd out exec calls.
 MAX_FORWARDED_CONNECTIONS = 512
 _NOT_RUNNING = "the container is not running; check it with orch ps -a"
 
 
 class ContainerCalls:
-    """Dispatches exec, copy, top, pause, kill and attach calls, and limits how many run concurrently.
+    """Dispatches exec, copy, top, pause, kill, attach and port-forward calls, and limits how many run at once.
 
     Args:
         runtime_socket: the supervisor's socket.
         controllers: the node's task controllers by task ID.
-        files: serves the calls about a container's files.
+        files: serves the calls that access a container's files.
         record_event: receives the events of commands and signals.
     """
 
@@ -60,10 +60,10 @@ class ContainerCalls:
         self._connection_permits = FairPermits(MAX_FORWARDED_CONNECTIONS)
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
-        """Serves a call until it completes.
+        """Serves one client call on a container, such as an exec or a copy, until the call completes.
 
         Raises:
-            RelayFailed: the call cannot be served.
+            RelayFailed: the call cannot be served, for example because the task is gone or too many calls are open.
             LinkLost: the connection to the runtime was lost.
         """
         kind = call.WhichOneof("call")
@@ -89,7 +89,7 @@ class ContainerCalls:
         if kind == "port_forward":
             if port := call.port_forward.port:
                 await forward_connection(controller.connect, port, client)
-            else:  # The client only checks that it may reach the task.
+            else:  # With port 0, the client only checks that it is allowed to reach the task.
                 await client.send(calls.RelayOutput(result=calls.RelayResult()))
             return
         if kind == "attach":

@@ -14,7 +14,10 @@ from orch_proto import node_pb2 as calls
 
 
 class StreamForwarder(ABC):
-    """Forwards output to a client and handles the client's input frames."""
+    """The base class of exec and attach sessions, which connects a process's standard streams to a client.
+
+    It forwards the process's output, and handles the client's input, terminal resizes, signals and detaching.
+    """
 
     def __init__(self, client: ClientStream) -> None:
         self._client = client
@@ -24,7 +27,7 @@ class StreamForwarder(ABC):
         self.stdin = -1
         #: The process's terminal, or -1 if it has none.
         self.terminal = -1
-        #: The descriptors to read output from, each with its stream name.
+        #: The process's outputs, as (descriptor to read from, "stdout" or "stderr").
         self.outputs: list[tuple[int, str]] = []
         #: Whether the client has detached and left the process running.
         self.detached = False
@@ -37,7 +40,7 @@ class StreamForwarder(ABC):
         """Sends a signal to the process."""
 
     def start_pumps(self) -> None:
-        """Starts forwarding output."""
+        """Starts one background task for each of the process's outputs, which forwards it to the client."""
         loop = asyncio.get_running_loop()
         self._pumps = [loop.create_task(self._pump(fd, stream)) for fd, stream in self.outputs]
 
@@ -47,7 +50,7 @@ class StreamForwarder(ABC):
             await self._client.send(calls.RelayOutput(exec_output=output))
 
     async def listen(self) -> None:
-        """Handles input frames until the client detaches or disconnects."""
+        """Passes the client's input, resizes and signals to the process, until the client detaches or disconnects."""
         while (frame := await self._client.next_input()) is not None:
             await self.accepts_input.wait()
             match frame.WhichOneof("input"):
@@ -70,18 +73,24 @@ class StreamForwarder(ABC):
             fcntl.ioctl(self.terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
     def end_input(self) -> None:
-        """Handles the end of the client's input. A terminal cannot be half-closed, so it stays open."""
+        """Closes the process's standard input because the client's input has ended.
+
+        A terminal cannot be half-closed, so it stays open.
+        """
         if self.terminal < 0:
             self.close_stdin()
 
     def close_stdin(self) -> None:
-        """Closes the input descriptor."""
+        """Stops passing input to the process, and closes the input descriptor unless it is the terminal."""
         descriptor, self.stdin = self.stdin, -1
         if descriptor >= 0 and descriptor != self.terminal:
             close_descriptor(descriptor)
 
     def close(self) -> None:
-        """Closes all descriptors. Closing the last descriptor of a terminal sends SIGHUP to its processes."""
+        """Stops forwarding, and closes all descriptors of the process's streams.
+
+        Closing the last descriptor of a terminal sends SIGHUP to its processes.
+        """
         self._closed.set()
         for pump in self._pumps:
             pump.cancel()

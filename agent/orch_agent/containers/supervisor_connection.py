@@ -1,7 +1,7 @@
-"""A dedicated supervisor connection for one client call. Closing it stops whatever was started on it.
+"""A dedicated connection to the supervisor for one client call. Closing it stops whatever it started.
 
-The agent's shared link (`orch_agent.packet_client`) reconnects and retries calls. An interactive command cannot be
-retried and must not outlive its client.
+The agent's shared connection (`orch_agent.packet_client`) is unsuitable because it reconnects and retries calls. An
+interactive command cannot be retried and must not outlive its client.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ CALL_WAIT_S = 10.0
 
 
 class SupervisorConnection(PacketConnection):
-    """A connection to the supervisor, used as an asynchronous context manager.
+    """A connection to the supervisor for a single client call, used as an asynchronous context manager.
+
+    Unlike the agent's shared connection, it never reconnects or retries.
 
     Args:
         path: the supervisor's socket.
@@ -29,7 +31,7 @@ class SupervisorConnection(PacketConnection):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, self._on_event, "the runtime was restarted, which stopped the command; run it again")
-        #: Set when the connection's command has started.
+        #: Set when the exec command that was sent on this connection has started.
         self.started = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -51,9 +53,11 @@ class SupervisorConnection(PacketConnection):
     def send(
         self, operation: str, fields: Mapping[str, object], descriptors: Sequence[int] = ()
     ) -> tuple[int, asyncio.Future[JsonObject]]:
-        """Sends a request and returns its sequence number and a future for the response.
+        """Sends a request to the supervisor without waiting for the response.
 
-        The future raises LinkRefused or LinkLost if the request fails.
+        Returns:
+            The request's sequence number, and a future for the response. The future raises LinkRefused or LinkLost if
+            the request fails.
 
         Raises:
             LinkLost: the supervisor is unreachable.
@@ -67,7 +71,7 @@ class SupervisorConnection(PacketConnection):
             raise LinkLost(f"lost the connection to the runtime: {error.strerror}; try again") from error
 
     async def call(self, operation: str, fields: Mapping[str, object]) -> JsonObject:
-        """Sends a request and returns the response.
+        """Sends a request to the supervisor, and waits up to `CALL_WAIT_S` for the response.
 
         Raises:
             LinkLost: no response arrived.

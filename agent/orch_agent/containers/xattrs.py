@@ -17,16 +17,20 @@ from orch_agent.id_ranges import IdShift
 _COPIED_PREFIXES = ("user.", "security.capability", "system.posix_acl_")
 _EXCLUDED_PREFIX = "user.overlay."
 _IGNORED_ERRORS = {errno.ENOTSUP, errno.EPERM, errno.ENOSPC, errno.E2BIG}
-# include/uapi/linux/posix_acl.h: the entries that name a user or a group.
+# The tags of the ACL entries that contain a user or group ID (include/uapi/linux/posix_acl.h).
 _ACL_TAGS_WITH_ID = (0x02, 0x08)
 _ACL_HEADER_BYTES = 4
 _ACL_ENTRY = struct.Struct("<HHI")
-# include/uapi/linux/capability.h: revision 3 is revision 2 followed by the ID of the namespace's root.
+# The size of a revision 2 file capability. Revision 3 appends the ID of the user namespace's root user
+# (include/uapi/linux/capability.h).
 _CAPABILITY_V2_BYTES = 20
 
 
 def _translate(name: str, value: bytes, convert: Callable[[int], int]) -> bytes:
-    """Converts the user and group IDs inside an ACL or a file capability."""
+    """Returns an extended attribute's value with `convert` applied to the user and group IDs inside it.
+
+    Only ACLs and file capabilities contain IDs. Other values are returned unchanged.
+    """
     if name.startswith("system.posix_acl_") and len(value) % _ACL_ENTRY.size == _ACL_HEADER_BYTES:
         return _translate_acl(value, convert)
     if name == "security.capability" and len(value) in (_CAPABILITY_V2_BYTES, _CAPABILITY_V2_BYTES + 4):
@@ -51,12 +55,15 @@ def _translate_capability(value: bytes, convert: Callable[[int], int]) -> bytes:
 
 
 def is_copied(name: str) -> bool:
-    """Returns whether an attribute is copied with its file."""
+    """Returns whether the extended attribute with this name is preserved when a file is copied."""
     return name.startswith(_COPIED_PREFIXES) and not name.startswith(_EXCLUDED_PREFIX)
 
 
 def to_headers(descriptor: int, shift: IdShift) -> dict[str, bytes]:
-    """Returns the extended attributes to copy from an open file or directory. An O_PATH descriptor is sufficient."""
+    """Returns the extended attributes of an open file or directory that belong in its tar header, by name.
+
+    IDs inside the values are converted to the container's. An O_PATH descriptor is sufficient.
+    """
     path = f"/proc/self/fd/{descriptor}"
     headers = {}
     with suppress(OSError):

@@ -27,17 +27,18 @@ Interfaces = Mapping[str, Sequence[str]]
 
 
 class JoinAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An address that the node joined with, and the interface it was assigned to."""
+    """An address that the node had when it joined the cluster, and the network interface that had the address."""
 
     address: str
     interface: str
 
 
 def choose_address(current: str, origin: JoinAddress, interfaces: Interfaces) -> str:
-    """Returns the address to use now.
+    """Returns the IP address that the node should use now, given that the host's addresses may have changed.
 
-    In order of preference: the original address, the current one, and the address on the original interface that
-    shares the longest prefix with the original. If the host has none of these, the current address stays.
+    In order of preference, this is the address that the node joined with, the current address, and the address on the
+    original interface that shares the longest prefix with the original. If the host has none of these, `current` is
+    returned.
     """
     for address in (origin.address, current):
         if _interface_of(address, interfaces):
@@ -57,7 +58,10 @@ def _interface_of(host: str, interfaces: Interfaces) -> str:
 
 
 class AddressTracker:
-    """Remembers across reboots which interfaces the node's addresses belong to."""
+    """Updates the node's addresses when the host's IP addresses change.
+
+    It saves the interface that each address belongs to in a file, so that it also detects changes across reboots.
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "interfaces.json"
@@ -65,7 +69,11 @@ class AddressTracker:
         self._replacements: dict[str, str] = {}
 
     def updated(self, membership: NodeMembership) -> NodeMembership:
-        """Returns the membership updated with the host's current addresses, if they can be determined."""
+        """Returns a copy of the node's membership whose advertise, listen and data-path addresses are up to date.
+
+        An address that the host has lost is replaced by another from the same interface. The membership is returned
+        unchanged if the host's addresses cannot be read.
+        """
         advertise = parse_address(membership.advertise_address)
         listen = parse_address(membership.listen_address)
         hosts = {"advertise": advertise.host, "listen": listen.host, "data_path": membership.data_path_address}
@@ -97,7 +105,10 @@ class AddressTracker:
         self._path.unlink(missing_ok=True)
 
     def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, JoinAddress]:
-        """Returns the original address of each use, and records the interface that has its current one."""
+        """Returns the original address and the interface for each of "advertise", "listen" and "data_path".
+
+        `hosts` has the current address for each of those keys. The interface that now has the address is saved to disk.
+        """
         saved = self._load(hosts)
         origins = dict(saved)
         for use, host in hosts.items():
@@ -105,7 +116,7 @@ class AddressTracker:
                 original = saved[use].address if use in saved else host
                 origins[use] = JoinAddress(original, interface)
         if origins != saved:
-            with contextlib.suppress(OSError):  # A full disk must not hide a change.
+            with contextlib.suppress(OSError):  # A full disk must not prevent an address change from being detected.
                 write_file(self._path, msgspec.json.encode(origins))
         return origins
 
@@ -115,4 +126,4 @@ class AddressTracker:
             known = [use for use in uses if use in saved]
             return {use: saved[use] for use in known if not ip_address(saved[use].address).is_unspecified}
         except (FileNotFoundError, ValueError, msgspec.DecodeError):
-            return {}  # It is rebuilt from the current addresses.
+            return {}  # The file is rebuilt from the current addresses.

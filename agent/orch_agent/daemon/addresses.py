@@ -15,7 +15,7 @@ from orch_proto.daemon_pb2 import JoinClusterRequest
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
 
-#: A joining host tries this many addresses of the managers, each for this long.
+#: A joining host tries at most this many of the managers' addresses, each with the timeout below.
 _MAX_ATTEMPTS: Final = 8
 _CONNECT_TIMEOUT_S: Final = 2.0
 
@@ -30,14 +30,14 @@ class AddressRequest(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """A node's resolved addresses. `NodeMembership` describes each of them."""
+    """The advertise, listen and data-path addresses chosen for a node. `NodeMembership` describes each of them."""
 
     advertise: Address
     listen: Address
     data_path: str
 
     def membership(self, node_id: str, cluster_id: str) -> NodeMembership:
-        """Returns a membership with these addresses and this node as the only manager."""
+        """Returns a `NodeMembership` with these addresses, which lists this node as the cluster's only manager."""
         return NodeMembership(
             node_id=node_id,
             cluster_id=cluster_id,
@@ -51,9 +51,10 @@ class NodeAddresses:
 def node_addresses(
     request: AddressRequest, *, advertise_default: str, listen_default: str, managers: Sequence[str] = ()
 ) -> NodeAddresses:
-    """Resolves addresses from the request, then the daemon's options, then the host's routes. It may wait for DNS.
+    """Chooses the advertise, listen and data-path addresses of a node that creates, joins or restores a cluster.
 
-    `managers` are the addresses that the managers advertise, once a joining host knows them.
+    Each address comes from the request, else from the daemon's options, else from the host's routes. `managers` are the
+    addresses that the managers advertise, once a joining host knows them. This function may block on DNS.
 
     Raises:
         InvalidArgument: an address is not usable.
@@ -84,12 +85,15 @@ def node_addresses(
 
 def default_route_address() -> str:
     """Returns the source address of the host's default route, or the loopback address if there is none."""
-    # Documentation addresses (RFC 5737, RFC 3849).
+    # These addresses are reserved for documentation (RFC 5737, RFC 3849), so they should match only the default route.
     return _source_address("192.0.2.1") or _source_address("2001:db8::1") or "127.0.0.1"
 
 
 def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:
-    """Returns the address from which a joining host reaches its manager, which may be on a private network."""
+    """Returns the local IP address from which a joining host reaches a manager, which may be on a private network.
+
+    Returns "" if the request is not a join, or if no such address is found.
+    """
     if not isinstance(request, JoinClusterRequest):
         return ""
     manager = parse_address(request.remote_address)
@@ -97,7 +101,8 @@ def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:
         return "" if manager.is_loopback else _source_address(manager.host)
     if not managers:
         return ""
-    # A manager may answer at all addresses of its name, but the cluster's network is the one that it advertises.
+    # A manager may answer at every address that its name resolves to, but the cluster's network is the one that it
+    # advertises, so the advertised addresses are tried first.
     candidates = (each for known in (*map(parse_address, managers), manager) for each in _resolve(known))
     for candidate in islice(candidates, _MAX_ATTEMPTS):
         with (
@@ -109,7 +114,7 @@ def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:
 
 
 def _is_name(address: Address) -> bool:
-    """Returns whether the host is a name other than localhost."""
+    """Returns whether an address's host is a DNS name other than localhost, rather than an IP address."""
     try:
         ipaddress.ip_address(address.host)
     except ValueError:
@@ -118,7 +123,10 @@ def _is_name(address: Address) -> bool:
 
 
 def _resolve(address: Address) -> list[Address]:
-    """Returns a host's addresses without loopback. IPv4 comes first, so that all nodes choose the same family."""
+    """Resolves a host name to its non-loopback addresses, or to an empty list if the lookup fails.
+
+    IPv4 addresses come first, so that all nodes choose the same address family.
+    """
     try:
         records = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
@@ -128,7 +136,10 @@ def _resolve(address: Address) -> list[Address]:
 
 
 def _source_address(destination: str) -> str:
-    """Returns an empty string if there is no route. Connecting sends nothing."""
+    """Returns the local IP address that the kernel would use to reach `destination`, or "" if there is no route.
+
+    It connects a UDP socket to find out, which sends no packets.
+    """
     with contextlib.suppress(OSError):
         family = socket.AF_INET if ipaddress.ip_address(destination).version == 4 else socket.AF_INET6
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

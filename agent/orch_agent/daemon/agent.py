@@ -59,12 +59,16 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 log = loggers.get("agent")
-#: The file in the run directory that keeps the resource pressure. An upgraded orchd reads it, so it keeps its old name.
+#: The file in the run directory that records the node's disk and memory pressure. It keeps its old name so that an
+#: upgraded orchd still finds it.
 _PRESSURE_FILE = "shortages"
 
 
 class NodeEvents(Protocol):
-    """Provides the node's identity and receives the leader's updates about the node itself."""
+    """The agent's interface to the `ClusterNode` that owns it.
+
+    The agent reads the node's role and certificate expiry from it, and passes it the leader's updates about the node.
+    """
 
     @property
     def certificate_expiry_unix_ms(self) -> int:
@@ -82,13 +86,16 @@ class NodeEvents(Protocol):
 
 
 class Agent:
-    """The node's agent. It must be created on a running event loop.
+    """The node's agent, which keeps a session with the leader and runs the tasks assigned to this node.
+
+    This class creates and connects the agent's components, and `run` runs their background tasks. It must be created on
+    a running event loop.
 
     Args:
         membership: the node's cluster membership.
         options: the daemon's options.
         dial: returns a channel to the manager at an address.
-        node: receives updates about the node itself.
+        node: receives the leader's updates about the node itself.
         gateway: serves the Docker API.
     """
 
@@ -105,7 +112,7 @@ class Agent:
         self._events = node
         self._options = options
         self._group = TaskGroup()
-        # Each step uses the parts of earlier steps directly, and those of later steps through a function.
+        # Each component gets the components created before it directly, and those created later through a function.
         self._stores: NodeStores = NodeStores(membership, options, self._node, lambda: self._worker)
         self._reporter = StatusReporter()
         self._create_links()
@@ -234,16 +241,23 @@ class Agent:
 
     @property
     def knows_all_containers(self) -> bool:
-        """See `Worker.knows_all_containers`."""
+        """Whether the agent's list of this node's containers is complete, so that any other container does not exist.
+
+        This is false while the agent starts, because a reboot erases the node's own records. See
+        `Worker.knows_all_containers`.
+        """
         return self._worker.knows_all_containers
 
     @property
     def last_error(self) -> str:
-        """The reason why there is no session. Empty while connected."""
+        """The reason why the node has no session with the leader. Empty while it is connected."""
         return "" if self.session_connected else self._session.status.last_error
 
     async def run(self) -> None:
-        """Runs until cancelled. Containers keep running afterwards."""
+        """Runs the session with the leader and all of the agent's background tasks, until cancelled.
+
+        Containers keep running after the agent has stopped.
+        """
         stop_metrics: Callable[[], None] | None = None
         try:
             async with self._group as group:
@@ -291,7 +305,7 @@ class Agent:
             await self._image_jobs.workers.close()  # Otherwise systemd reports a leftover process.
 
     async def host_summary(self) -> HostSummary:
-        """Describes the host and counts its images and containers."""
+        """Returns the host's description, with its numbers of images and of running, paused and stopped containers."""
         started = [
             controller for controller in self._worker.controllers.values() if controller.status.HasField("container")
         ]
@@ -307,15 +321,24 @@ class Agent:
         )
 
     def reconnect_now(self) -> None:
-        """Skips the session's current backoff because a manager has become available."""
+        """Makes the agent retry connecting to the leader now, without waiting for its backoff to end.
+
+        Called when a manager has become available.
+        """
         self._session.reconnect_now()
 
     def replace_session_after(self, delay_s: float) -> None:
-        """Schedules a new session; see `SessionClient.replace_after`."""
+        """After `delay_s`, replaces the session with the leader by one that uses the node's latest certificate.
+
+        See `SessionClient.replace_after`.
+        """
         self._session.replace_after(delay_s)
 
     async def stop_all_tasks(self, reason: objects.NodeStopReason.ValueType, limit_s: float = math.inf) -> list[str]:
-        """Takes the node out of service; see `NodeShutdown.run`."""
+        """Takes the node out of service: drains and stops all its tasks, and closes the session with the leader.
+
+        Returns notes for the user about anything that failed. See `NodeShutdown.run` for the arguments.
+        """
         shutdown = NodeShutdown(
             self._worker,
             self._session,
@@ -328,21 +351,27 @@ class Agent:
         return await shutdown.run(reason, limit_s)
 
     async def announce_exit(self) -> None:
-        """Tells the leader that the daemon exits but the tasks keep running, so that it waits for the next daemon."""
+        """Tells the leader that orchd is exiting while its tasks keep running, and closes the session.
+
+        The leader then waits for orchd to restart.
+        """
         if self.session_connected:
             await self._leases.hand_back()
         await self._session.close()
 
     def kept_container_names(self) -> list[str]:
-        """Returns the standalone containers that have files on this node."""
+        """Returns the sorted names of the standalone containers, running or stopped, that have files on this node."""
         return sorted(container.name for container in list(self._stores.containers.records.values()))
 
     async def remove_service_logs(self) -> None:
-        """Deletes all logs but those of standalone containers."""
+        """Deletes the logs of all service tasks on this node. The logs of standalone containers are kept."""
         await asyncio.to_thread(self._stores.logs.remove_all_but, set(self._stores.containers.records))
 
     async def remove_kernel_state(self, *, force: bool) -> list[str]:
-        """Stops the network process, the supervisor and the keeper, and removes their state. Returns any errors."""
+        """Shuts down the network process, the supervisor and the keeper (the container shim), and removes their state.
+
+        Returns a message for each shutdown request that failed.
+        """
         notes = []
         for link, fields in ((self._network_link, {"remove": True}), (self._runtime_link, {"force": force})):
             try:
@@ -352,7 +381,10 @@ class Agent:
         return notes
 
     async def release_pool(self) -> list[str]:
-        """Unmounts the loopback image, whose volumes stay. Returns any errors."""
+        """Unmounts the loopback image that holds the node's btrfs volumes, without deleting them.
+
+        Returns a list with the error message if that fails, and otherwise an empty list.
+        """
         try:
             await asyncio.to_thread(self._stores.volumes.pool.release)
         except OSError as error:
@@ -403,13 +435,17 @@ class Agent:
         self.local_view.events.record(task, task.status, action)
 
     async def _run_session(self) -> None:
-        # A node that connected without its key would be cut off from encrypted networks until it reported the key.
+        # Fetch the data-path key first. A node that connected without its key would be cut off from encrypted networks
+        # until it reported the key.
         await self._network.data_path.refresh_key()
         await self._network.ingress.process.check()
         await self._session.run()
 
     def _node(self) -> NodeFacts:
-        """Returns the node as the cluster knows it, which may be by another name than the host's."""
+        """Returns this node's details as the cluster has recorded them.
+
+        Its name there may differ from the host name.
+        """
         return NodeFacts.of(self.local_view.node)
 
     def _describe(self) -> objects.NodeDescription:

@@ -38,7 +38,7 @@ class NodeDaemon(Protocol):
 
     @property
     def member(self) -> ClusterNode | None:
-        """The running cluster node, if this node is a member."""
+        """The running `ClusterNode`, or None if this node is not a member of a cluster."""
 
     @property
     def state_dir(self) -> Path:
@@ -67,14 +67,14 @@ class NodeDaemon(Protocol):
 
 
 class DaemonService(daemon_pb2_grpc.DaemonServicer):
-    """Serves the Daemon API."""
+    """The gRPC service on orchd's local socket, which inspects this node and changes its cluster membership."""
 
     def __init__(self, node: NodeDaemon, options: DaemonOptions) -> None:
         self._options = options
         self._node = node
 
     async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:  # noqa: N802, ARG002 -- gRPC's names
-        """Returns the state of this node."""
+        """Returns this node's membership state, role and version, and optionally a summary of the host."""
         member = self._node.member
         info = daemon.NodeInfoResponse(state=daemon.MEMBERSHIP_STATE_INACTIVE)
         if member is not None:
@@ -126,7 +126,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         request: daemon.RecoverClusterRequest,  # noqa: ARG002
         context: _Context,  # noqa: ARG002
     ) -> daemon.RecoverClusterResponse:
-        """Makes this node the cluster's only manager."""
+        """Recovers a cluster that has lost quorum, by making this node its only manager."""
         return await self._node.recover_cluster()
 
     async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:  # noqa: N802, ARG002
@@ -140,7 +140,10 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
     async def RestoreFromTarget(  # noqa: N802
         self, request: daemon.RestoreFromTargetRequest, context: _Context
     ) -> AsyncIterator[daemon.RestoreProgress]:
-        """Restores a cluster's images and state from a backup target."""
+        """Restores a cluster's images and state from a backup target, and streams the progress.
+
+        If this node already belongs to the backed-up cluster, only the missing images are restored.
+        """
         del context
         reader = TargetReader(request, self._options)
         saved, state, warnings = await reader.read_state()
@@ -172,7 +175,10 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
 
 @contextmanager
 def _secret_file(content: bytes = b"") -> Iterator[Path]:
-    """Yields a path by which a child can read a file in memory. Keys must not reach the disk."""
+    """Creates an in-memory file with `content`, and yields a /proc path through which a child process can open it.
+
+    This is for data that contains keys, which must not be written to disk.
+    """
     with memory_file() as file:
         file.write(content)
         file.flush()
@@ -180,7 +186,7 @@ def _secret_file(content: bytes = b"") -> Iterator[Path]:
 
 
 async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: Any) -> daemon.RestoreClusterRequest:
-    """Writes a streamed backup to a file and returns the first message, which carries the options.
+    """Writes a backup that a client streams to a file, and returns the first message, which carries the options.
 
     Raises:
         InvalidArgument: the backup is empty or too large.
@@ -202,7 +208,7 @@ async def _receive(parts: AsyncIterator[daemon.RestoreClusterRequest], stream: A
 
 
 def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
-    """Returns the state of a node that is a cluster member."""
+    """Builds the `NodeInfo` response of a cluster member: its state, role, addresses and current error."""
     failure = member.manager.failure if member.manager is not None else ""
     connected = member.agent.session_connected
     state = daemon.MEMBERSHIP_STATE_ACTIVE if connected else daemon.MEMBERSHIP_STATE_PENDING

@@ -97,7 +97,7 @@ def initial_objects(
 
 @dataclass(frozen=True, slots=True)
 class FirstNodeTrust:
-    """The trust material of a new cluster's first node."""
+    """The root CA, node certificate and worker join token that are generated when a cluster is created."""
 
     #: The root CA for the Cluster object, including its private key.
     root_ca: objects.RootCa
@@ -111,7 +111,7 @@ class FirstNodeTrust:
 
     @property
     def node_certificate(self) -> objects.NodeCertificate:
-        """The certificate for the first Node object."""
+        """The first node's certificate, in the form in which it is stored in the Node object."""
         facts = self.identity.facts
         return objects.NodeCertificate(
             role=specs.NODE_ROLE_MANAGER,
@@ -124,7 +124,10 @@ class FirstNodeTrust:
 
 
 def create_trust(cluster_id: str, node_id: str) -> FirstNodeTrust:
-    """Creates a root CA and issues the first node's certificate. Blocks for a few milliseconds."""
+    """Generates a new cluster's root CA and join tokens, and issues the first node's certificate.
+
+    Blocks for a few milliseconds.
+    """
     now = now_unix_ms()
     authority = new_authority(cluster_id, now_unix_ms=now)
     key = new_key()

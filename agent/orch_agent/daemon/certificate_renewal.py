@@ -55,7 +55,9 @@ async def join(
     availability: NodeAvailability.ValueType = NodeAvailability.NODE_AVAILABILITY_UNSPECIFIED,
     previous: Identity | None = None,
 ) -> JoinResult:
-    """Verifies a manager against the token's digest, then exchanges the token's secret for a certificate.
+    """Joins a cluster: exchanges a join token for this node's certificate at one of the managers.
+
+    The manager is first verified against the root CA digest in the token.
 
     Args:
         manager: the address of any manager. The join port is derived from it.
@@ -99,7 +101,7 @@ async def join(
 
 
 def _parse_identity(response: ca.IssueNodeCertificateResponse, key: bytes) -> Identity:
-    """Validates a manager's response and returns the identity in it.
+    """Validates the certificate that a manager has issued, and returns it with `key` as the node's identity.
 
     Raises:
         Internal: the certificate, key and roots do not match.
@@ -118,7 +120,7 @@ def _parse_identity(response: ca.IssueNodeCertificateResponse, key: bytes) -> Id
 
 
 async def renew(manager: Address | str, identity: Identity) -> Identity:
-    """Requests a new certificate for a new key.
+    """Asks a manager to renew this node's certificate with a new key, and returns the new identity unsaved.
 
     Raises:
         Unauthenticated: the current certificate has expired, or the node was removed.
@@ -179,7 +181,7 @@ class CertificateRenewer:
         self.problem = ""
 
     def renew_now(self) -> None:
-        """Triggers a renewal as soon as possible."""
+        """Makes the background loop renew the certificate as soon as possible, even if it is not due."""
         self._renewal_requested.set()
 
     async def run(self, on_renewed: Callable[[Identity], Awaitable[None]]) -> None:
@@ -203,7 +205,10 @@ class CertificateRenewer:
             await wait_for_event(self._renewal_requested, min(remaining_ms / 1000, _LONGEST_WAIT_S))
 
     async def _renew_until_done(self) -> Identity:
-        """Tries each manager in turn, with exponential backoff between rounds."""
+        """Retries renewing the certificate until a manager issues one, and returns the new identity.
+
+        Each round tries all managers in order, with exponential backoff between rounds.
+        """
         delay_s = _RETRY_FIRST_S
         while True:
             identity = self.source.current()
@@ -241,7 +246,10 @@ class CertificateRenewer:
         return None
 
     def _record_failure(self, error: OrchError) -> None:
-        """Records a failure. Logs it only when the reason changes, because failures may continue for days."""
+        """Stores a renewal failure in `problem`, and logs it unless it is the same as the previous failure.
+
+        Renewals may keep failing for days, which would otherwise flood the log.
+        """
         if str(error) != self.problem:
             log.error("certificate.not_renewed", why=error)
         self.problem = str(error)

@@ -1,7 +1,8 @@
-"""Runs the parts of a cluster member: the keeper, the agent, certificate renewal and, on managers, the manager.
+"""Runs everything that a node needs while it is a member of a cluster.
 
-The certificate determines the node's role. When a renewal changes the role, the manager process is started or stopped.
-The agent and its tasks are not affected.
+That is the keeper (the container shim), the agent, certificate renewal and, on managers, the manager process. The
+certificate determines the node's role. When a renewal changes the role, the manager process is started or stopped,
+which does not affect the agent and its tasks.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ log = loggers.get("member")
 KEEPER_CHECK_S = 1.0
 LEAVE_WAIT_S = 30.0
 READY_POLL_S = 0.01
-#: A command stops waiting when this many checks in a row find an obstacle, such as an unreachable etcd.
+#: A command stops waiting for the node to start when this many checks in a row find a problem, such as an unreachable
+#: etcd.
 OBSTACLE_CHECKS = 20
 OBSTACLE_CHECK_S = 1.0
 #: A manager that takes longer than this to answer counts as slow.
@@ -67,7 +69,9 @@ _ROLES = {
 
 
 class ClusterNode:
-    """A node that is a member of a cluster.
+    """This node while it belongs to a cluster: starts and stops its agent, keeper and manager process.
+
+    It also renews the node's certificate, and applies promotions and demotions.
 
     Args:
         membership: the node's cluster membership.
@@ -106,7 +110,7 @@ class ClusterNode:
 
     @property
     def identity(self) -> Identity:
-        """The node's current identity."""
+        """The node's current certificate, private key and trusted root CAs."""
         return self._certificates.source.current()
 
     @property
@@ -131,19 +135,23 @@ class ClusterNode:
 
     @property
     def manager_problem(self) -> tuple[str, str] | None:
-        """See `ManagerRunner.problem`."""
+        """The problem that this node's manager process reports, as (reason, advice).
+
+        None if it reports no problem, or if this node does not run a manager.
+        """
         return self.manager.problem if self.manager is not None else None
 
     # ---- life cycle --------------------------------------------------------------------------------
 
     async def start(self, startup: ManagerStartup) -> None:
-        """Starts all components without waiting for them to connect."""
+        """Starts the keeper, the agent and any manager process, without waiting for them to connect."""
         for directory in (self._options.runtime_root, self._options.network_root):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self.is_manager:
             # The manager is the slowest to start. The agent retries until it is up.
             self._start_manager(startup)
-        # This is a task of its own, so that an interrupted command does not leave the node without an agent.
+        # Start the agent in a separate asyncio task, so that an interrupted command does not leave the node without an
+        # agent.
         self._starting = self._group.create_task(self._start_agent(), name="agent-start")
         await self._wait_until_started()
 
@@ -161,10 +169,11 @@ class ClusterNode:
         ]
 
     async def identity_for_rejoining(self, manager: Address, token: str) -> Identity | None:
-        """Returns the identity that proves this node's ID to a manager, or None if the node must leave first.
+        """Returns the certificate and key with which this node can join again and keep its node ID.
 
-        A node may join without leaving if its certificate has expired, or if it is disconnected and the token is for
-        its own cluster. That cluster may have been restored at another address, or with an earlier root CA.
+        A node may join without leaving first if its certificate has expired, or if it is disconnected and the token is
+        for its own cluster. That cluster may have been restored at another address, or with an earlier root CA, so an
+        earlier identity may be the one that matches. Returns None if the node must leave its cluster first.
 
         Raises:
             OrchError: the manager is unreachable or does not match the token.
@@ -180,7 +189,7 @@ class ClusterNode:
         return self.identity
 
     async def wait_for_demotion(self) -> bool:
-        """Waits for a pending demotion to take effect, and returns whether the node is now a worker."""
+        """Waits up to `DEMOTION_WAIT_S` for this node to be demoted, and returns whether it is now a worker."""
         deadline = asyncio.get_running_loop().time() + DEMOTION_WAIT_S
         while self.is_manager and asyncio.get_running_loop().time() <= deadline:  # noqa: ASYNC110 -- it is a file
             await asyncio.sleep(READY_POLL_S)
@@ -207,12 +216,16 @@ class ClusterNode:
         await self.stop()
 
     async def tear_down(self, *, is_last_manager: bool = False) -> list[str]:
-        """Stops the tasks, network, runtime and manager, and removes their state.
+        """Stops the tasks, network, runtime and manager of a node that leaves, and deletes their state.
 
-        Volumes, images and the files of standalone containers stay. A restored backup may still have those containers.
+        Volumes and images are kept. So are the files of standalone containers, because a restored backup may still have
+        those containers.
 
         Args:
             is_last_manager: also delete the cluster's state from etcd.
+
+        Returns:
+            Notes for the user about what was kept and what failed.
         """
         await self._wait_until_started()
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
@@ -239,7 +252,7 @@ class ClusterNode:
     # ---- waiting for the manager -------------------------------------------------------------------
 
     async def wait_connected(self, what: str) -> None:
-        """Waits for a session with the leader, however slow this node is.
+        """Waits until the agent has a session with the leader. There is no timeout, because the node may just be slow.
 
         Args:
             what: the first part of the error message, such as "the cluster was created, but ...".
@@ -253,7 +266,7 @@ class ClusterNode:
         await self._wait(lambda: self.agent.session_connected, what, _START_OVER, needs_session=True)
 
     async def wait_for_manager(self, what: str, retry_advice: str = _START_OVER) -> None:
-        """Waits until the manager that was just started accepts connections, however slow it is.
+        """Waits, without a timeout, until this node's newly started manager process accepts connections.
 
         Args:
             what: the first part of the error message.
@@ -279,7 +292,11 @@ class ClusterNode:
     async def _wait(
         self, is_ready: Callable[[], bool], what: str, retry_advice: str, *, needs_session: bool = False
     ) -> None:
-        """Waits for a condition without a time limit. Fails if the manager exits or a problem persists."""
+        """Polls until `is_ready` returns True, without a timeout.
+
+        Raises an error that starts with `what` if the node is stopped, the manager process exits, or a problem persists
+        for `OBSTACLE_CHECKS` checks.
+        """
 
         async def poll() -> None:
             while True:
@@ -307,7 +324,10 @@ class ClusterNode:
             checking.cancel()
 
     async def _find_obstacle(self, what: str, *, needs_session: bool) -> Unavailable | None:
-        """Returns the error that the manager or the agent currently reports, or None if they may just be slow."""
+        """Returns an error for the problem that currently keeps the manager from starting or the agent from connecting.
+
+        Returns None if neither reports a problem, or if the manager may just be slow.
+        """
         if problem := self.manager_problem:
             return Unavailable(what, *problem)
         if not needs_session or not self.agent.last_error:
@@ -334,9 +354,14 @@ class ClusterNode:
     # ---- updates from the leader -------------------------------------------------------------------
 
     def node_changed(self, node: objects.Node) -> None:
-        """Saves the node's name, and renews the certificate if its role has changed or the leader asks for that."""
+        """Applies the leader's update of this node's Node object.
+
+        Saves the node's name, and triggers a certificate renewal if the node's role has changed or the leader asks for
+        a rotation.
+        """
         if self.manager is not None:
-            # A message from the leader proves that the cluster exists. After an error, the next message tries again.
+            # A message from the leader proves that the cluster exists, so the bootstrap file is no longer needed. If
+            # deleting it fails, the next message retries.
             with contextlib.suppress(OSError):
                 self.manager.remove_bootstrap_file()
         if node.description.hostname != self.membership.hostname:
@@ -356,7 +381,8 @@ class ClusterNode:
         self.membership = membership
         try:
             self._state.save(membership)
-        except OSError as error:  # A full disk must not end the session. Each new session brings the same facts.
+        # A full disk must not end the session. Each new session delivers the same information again.
+        except OSError as error:
             log.warning("node.membership_not_saved", why=str(error))
 
     def _dial(self, address: str) -> grpc.aio.Channel:
@@ -364,10 +390,13 @@ class ClusterNode:
         return self._channels.only(address)
 
     async def _on_renewed(self, identity: Identity) -> None:
-        """Schedules a session with a new certificate, and starts or stops the manager process to match its role."""
+        """Applies a renewed certificate: schedules a new session with the leader, and applies any change of role.
+
+        The manager process is started after a promotion. After a demotion, it is stopped and its state is deleted.
+        """
         if (old := self._session_identity) is not None:
-            # Exec and logs use the session's connection, which keeps the old certificate. A new session ends open
-            # shells, so it waits while managers still accept that certificate.
+            # Exec and logs use the session's connection, which keeps the old certificate. Replacing the session ends
+            # open shells, so that is postponed while the managers still accept the old certificate.
             is_demoted = old.role is CertificateRole.MANAGER and identity.role is CertificateRole.WORKER
             remaining_s = (old.facts.not_after_unix_ms - now_unix_ms()) / 1000
             self.agent.replace_session_after(0 if is_demoted else remaining_s / 2)
@@ -417,9 +446,12 @@ class ClusterNode:
             )
 
     async def _watch_keeper(self) -> None:
-        """Restarts the keeper if it dies. This happens only if it hits a bug or an operator kills it."""
+        """Watches the keeper (the container shim) until cancelled, and restarts it if it dies.
+
+        The keeper dies only if it hits a bug or an operator kills it.
+        """
         while True:
-            with contextlib.suppress(OSError, ValueError):  # It has gone, or is only just starting.
+            with contextlib.suppress(OSError, ValueError):  # The keeper has exited, or is only just starting.
                 if is_keeper_running(str(self._options.runtime_root)):
                     await wait_for_exit(int((self._options.runtime_root / "keeper.lock").read_text()))
             await asyncio.sleep(until_tick_s(KEEPER_CHECK_S))
@@ -429,7 +461,10 @@ class ClusterNode:
             await self._start_keeper()
 
     async def _start_keeper(self) -> None:
-        """Starts the keeper. On failure the manager keeps serving and the node reports itself unhealthy."""
+        """Starts the keeper (the container shim), unless it is already running.
+
+        A failure is only logged: the manager keeps serving, and the node reports itself as unhealthy.
+        """
         try:
             await asyncio.to_thread(self._ensure_keeper)
         except (RuntimeFailure, KernelError, OSError, subprocess.SubprocessError) as error:

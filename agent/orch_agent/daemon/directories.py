@@ -14,7 +14,10 @@ LOCK_POLL_S = 0.02
 
 
 def ensure_tmpfs(run_dir: Path) -> None:
-    """Mounts a tmpfs on the run directory if necessary. It holds secrets and must not survive a reboot."""
+    """Mounts a tmpfs on the run directory, unless the directory is already on one.
+
+    The run directory contains secrets and must not survive a reboot.
+    """
     if filesystem_magic(str(run_dir)) != TMPFS_MAGIC:
         mount("tmpfs", str(run_dir), "tmpfs", MS_NOSUID | MS_NODEV, "mode=0711")
         log.info("run_dir.mounted", path=run_dir, why="it was not on a tmpfs")

@@ -26,16 +26,16 @@ _POLL_S: Final = 0.1
 
 
 class Departure(NamedTuple):
-    """How a manager leaves."""
+    """The outcome of a manager stepping down before its node leaves the cluster."""
 
-    #: For the user.
+    #: A message for the user about the consequences, or what to do next.
     note: str
-    #: Whether it is known to be the cluster's only manager.
+    #: Whether this node is known to be the cluster's only manager.
     is_last: bool = False
 
 
 async def step_down(socket: Path, membership: NodeMembership, *, force: bool, uses_etcd: bool) -> Departure:
-    """Asks the cluster to demote this manager and waits until it has done so.
+    """Asks the cluster to demote this manager to a worker before the node leaves, and waits for the demotion.
 
     Args:
         socket: the local manager's socket.
@@ -44,7 +44,7 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool, us
         uses_etcd: whether the state is kept in etcd.
 
     Raises:
-        FailedPrecondition: this is the last manager, or the others would lose quorum.
+        FailedPrecondition: this is the last manager, or the other managers would lose quorum.
         Unavailable: the demotion did not complete in time.
     """
     try:

@@ -42,9 +42,9 @@ class ManagerSettings:
     metrics_address: str
     #: The manager's log level.
     log_level: str
-    #: The ``host:port`` of the other managers. A manager that has not joined them yet does so.
+    #: The ``host:port`` of each other manager. A new manager joins the cluster through them.
     other_managers: tuple[str, ...] = ()
-    #: The paths of this node's client certificate for etcd and of its key, which may be empty.
+    #: The paths of this node's client certificate for etcd and of its key. The paths may be empty.
     client_certificate: tuple[str, str] = ("", "")
 
 
@@ -86,7 +86,11 @@ def manager_command(settings: ManagerSettings, startup: ManagerStartup) -> list[
 
 
 class ManagerRunner:
-    """Runs the manager and restarts it when it exits, unless the exit status forbids a restart."""
+    """Supervises this node's manager process, and restarts it when it exits.
+
+    The process is not restarted if it exits because the cluster is locked, the manager was removed or its state is
+    unusable.
+    """
 
     def __init__(self, settings: ManagerSettings, startup: ManagerStartup, group: TaskGroup) -> None:
         self._settings = settings
@@ -109,7 +113,7 @@ class ManagerRunner:
 
     @property
     def failure(self) -> str:
-        """The reason why the manager is not being restarted, or an empty string."""
+        """The reason why the manager process has stopped and is not being restarted, or "" if there is none."""
         if self.locked:
             return "the cluster is locked: run orch cluster unlock with its unlock key"
         if self._child.last_status == EXIT_REMOVED:
@@ -120,7 +124,10 @@ class ManagerRunner:
 
     @property
     def problem(self) -> tuple[str, str] | None:
-        """What keeps the manager from working, or made it exit, and what to do about it. None if nothing does."""
+        """The problem that keeps the manager process from working or made it exit, as (reason, advice).
+
+        The manager writes it to a file in the run directory. None if it has reported no problem.
+        """
         try:
             fields = json.loads((self._settings.run_dir / _PROBLEM_FILE).read_bytes())
         except FileNotFoundError:
@@ -129,11 +136,14 @@ class ManagerRunner:
 
     @property
     def exits(self) -> int:
-        """How many times the process has exited since it was started, unlocked or told to recover."""
+        """How many times the manager process has exited since it was last started, unlocked or told to recover."""
         return self._child.exits
 
     def explain_exit(self, retry_advice: str) -> tuple[str, str]:
-        """Returns why the process last exited and what to do about it, which ends with `retry_advice` after a crash."""
+        """Explains the manager process's last exit to the user, and returns (reason, advice).
+
+        If the process crashed, the advice ends with `retry_advice`.
+        """
         status = self._child.last_status
         assert status is not None
         if status in (EXIT_LOCKED, EXIT_REMOVED):
@@ -148,32 +158,42 @@ class ManagerRunner:
         return reason, f"{advice}. {retry_advice}"
 
     def remove_bootstrap_file(self) -> None:
-        """Deletes the initial objects of a new cluster, if there are any. They include the root CA's private key."""
+        """Deletes the bootstrap file, which contains a new cluster's initial objects, if this manager has one.
+
+        The file must not be left behind, because it includes the root CA's private key.
+        """
         if self._startup.bootstrap is not None:
             remove_file(self._startup.bootstrap)
             self._startup = replace(self._startup, bootstrap=None)
 
     def unlock(self, key: str) -> None:
-        """Restarts a locked manager with a key. The key stays on a tmpfs until the process has read it."""
+        """Restarts a locked manager process with the cluster's unlock key.
+
+        The key is passed in a file on a tmpfs, where it stays until the process has read it.
+        """
         path = self._settings.run_dir / UNLOCK_KEY_FILE
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w") as handle:
             handle.write(key)
-        # A recovery is still pending only if the very process that was started for it found the state locked.
+        # Repeat a recovery (--force-new-cluster) only if the process that was started for it was the one that found the
+        # state locked.
         self._restart(force_new_cluster=self._startup.force_new_cluster and self.exits == 1)
 
     def force_new_cluster(self) -> None:
-        """Restarts the process as the cluster's only manager."""
+        """Restarts the manager process as the cluster's only manager, to recover from a loss of quorum."""
         self._restart(force_new_cluster=True)
 
     async def stop(self) -> None:
-        """Stops the process and does not restart it."""
+        """Stops the manager process for good, and waits until it has exited."""
         self._is_stopped = True
         self._cancel()
         async with self._process_lock:
             self._forget_problem()
 
     def _restart(self, *, force_new_cluster: bool) -> None:
-        """Replaces the process in the background, so that an interrupted command cannot leave the manager stopped."""
+        """Stops the manager process and starts a new one, unless `stop` has been called.
+
+        The restart happens in the background, so that an interrupted command cannot leave the manager stopped.
+        """
         if not self._is_stopped:
             self._cancel()
             self._start(replace(self._startup, force_new_cluster=force_new_cluster))

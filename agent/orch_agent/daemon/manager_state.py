@@ -22,29 +22,34 @@ from orch_kernel.interpreter import python_module
 from orch_proto.daemon_pb2 import InitClusterRequest, RestoreClusterRequest
 from orch_rpc.errors import Internal, OrchError, from_call_error
 
-#: Only erasing has a time limit, because a node must be able to leave its cluster whatever happens.
+#: The timeout for erasing the state. It is the only operation that has one, because a node must always be able to leave
+#: its cluster.
 _ERASE_WAIT_S: Final = 120.0
 _Request = InitClusterRequest | RestoreClusterRequest
 
 
 @dataclass(frozen=True, slots=True)
 class StateBackup:
-    """What to restore."""
+    """A backup of a cluster's state to restore, with the options of the restore."""
 
     file: Path
-    #: A file with the serialised `BackupTarget` that it came from, if any.
+    #: A file with the serialised `BackupTarget` that the backup came from, if any.
     target: Path | None = None
-    #: The name of a new node that replaces all others. If empty, this node becomes the manager that made the backup.
+    #: If set, the restored cluster has only one new node, with this name. If empty, the nodes are kept, and this node
+    #: becomes the manager that made the backup.
     only_node: str = ""
 
 
 def uses_etcd(state_dir: Path) -> bool:
-    """Returns whether this node's manager keeps the state in etcd."""
+    """Returns whether this node's manager keeps the cluster's state in etcd rather than in the embedded datastore."""
     return (state_dir / "manager" / "datastore.json").exists()
 
 
 async def create_state(request: InitClusterRequest, state_dir: Path, membership: NodeMembership) -> NodeMembership:
-    """Creates the empty state of a new cluster in etcd, and returns the completed membership.
+    """Creates the empty state of a new cluster in etcd.
+
+    Returns:
+        The membership, with the paths of the etcd client certificate and key filled in.
 
     Raises:
         OrchError: etcd cannot be used. The node is unchanged.

@@ -43,13 +43,13 @@ FORWARDING_VARIABLE = "ORCHD_FORWARDING"
 KEEP_LOGS_VARIABLE = "ORCHD_KEEP_LOGS"
 KEEP_LOGS_SIZE_VARIABLE = "ORCHD_KEEP_LOGS_SIZE"
 USERNS_VARIABLE = "ORCHD_USERNS"
-#: The unit files of 0.2.0 have flags such as ``--listen-address``, which keep working.
+#: Matches the old spellings of flags, such as ``--listen-address``, which the unit files of 0.2.0 still use.
 _OLD_ADDRESS_FLAG = re.compile(r"^(--(?:advertise|listen|metrics|manager-metrics)-addr)ess(?==|$)")
 
 
 @dataclass(frozen=True, slots=True)
 class DaemonOptions:
-    """The parsed command-line options."""
+    """The configuration of `orchd`, parsed from its command line and environment variables."""
 
     state_dir: Path
     run_dir: Path
@@ -70,7 +70,7 @@ class DaemonOptions:
     cdi_dirs: tuple[str, ...] = ()
     image_gc: Watermarks | None = None
     log_retention: Retention = field(default_factory=Retention)
-    #: A path on a file system that never counts as disk pressure.
+    #: A path on a file system that is excluded from disk pressure checks, or "" for none.
     ignored_disk: str = ""
     pool: PoolOptions = field(default_factory=PoolOptions)
     scope: ContainerScope | None = None
@@ -82,12 +82,12 @@ class DaemonOptions:
 
     @property
     def is_rootless(self) -> bool:
-        """Whether the daemon runs inside the namespaces of an ordinary user."""
+        """Whether the daemon runs rootless, inside the namespaces of an unprivileged user."""
         return self.slirp_socket is not None
 
     @property
     def runtime_root(self) -> Path:
-        """The directory of the keeper and the supervisor."""
+        """The run directory of the container runtime: the keeper and the supervisor."""
         return self.run_dir / "runtime"
 
     @property
@@ -134,7 +134,7 @@ def _forwarding_mode(text: str) -> ForwardingMode:
 
 def _subnets(text: str) -> tuple[str, ...]:
     error = argparse.ArgumentTypeError(f"{text!r} is not valid; list addresses or subnets, as in 192.0.2.7,fd00::/64")
-    if "%" in text:  # HAProxy does not know IPv6 zones
+    if "%" in text:  # HAProxy does not support IPv6 zones
         raise error
     try:
         return tuple(str(ip_network(each, strict=False)) for each in text.replace(",", " ").split())
@@ -202,7 +202,7 @@ def _add_retention_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _web_ui_url(text: str) -> str:
-    """Returns a URL in the form that browsers send as the origin."""
+    """Validates the value of --ui-url, and normalises it to the form that browsers send in the Origin header."""
     if text and not re.fullmatch(r"https://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?/?", text.lower()):
         raise argparse.ArgumentTypeError("write https://HOST or https://HOST:PORT, without a path")
     return text.lower().removesuffix("/").removesuffix(":443")
@@ -235,12 +235,12 @@ def _web_ui_options(parser: argparse.ArgumentParser, values: dict[str, Any]) -> 
     address = values.pop("ui")
     url = values.pop("ui_url")
     files = tuple(str(Path(each).absolute()) for each in (certificate, key) if each)
-    # In a rootless node's namespaces, orchd is root, but no browser reaches it.
+    # A rootless node has no web UI: orchd is root inside its namespaces, but no browser can reach it there.
     return WebUiOptions(None if values["slirp_socket"] else address, url, files)
 
 
 def denied_by_environment(environment: Mapping[str, str]) -> list[str]:
-    """Returns the privileges in ``ORCHD_DENY``, which --deny extends.
+    """Returns the container privileges that the ``ORCHD_DENY`` variable refuses. The --deny option adds to them.
 
     Raises:
         SystemExit: a rule is not valid.
@@ -253,7 +253,7 @@ def denied_by_environment(environment: Mapping[str, str]) -> list[str]:
 
 
 def option_parser() -> argparse.ArgumentParser:
-    """Returns the parser of the options, whose defaults come from the environment."""
+    """Returns the command-line parser of `orchd`. Many of its defaults come from environment variables."""
     parser = argparse.ArgumentParser(prog="orchd", description="The daemon that runs on every node of an orch cluster.")
     parser.add_argument(
         "--state-dir",
@@ -387,7 +387,7 @@ def option_parser() -> argparse.ArgumentParser:
 
 
 def read_options(arguments: list[str]) -> DaemonOptions:
-    """Parses the command line."""
+    """Parses the command line and environment variables of `orchd`, and exits if they are not valid."""
     parser = option_parser()
     values = vars(parser.parse_args([_OLD_ADDRESS_FLAG.sub(r"\1", word) for word in arguments]))
     try:
@@ -398,7 +398,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     if userns not in ("true", "false"):
         parser.error(f"{USERNS_VARIABLE} must be true or false, not {userns!r}")
     values["userns"] |= userns == "true"
-    # Only warn, so that a node still starts if its service unit has this option of 0.1.0.
+    # --allow is an option of 0.1.0. Only warn about it, so that a node whose service unit has it still starts.
     if values.pop("allow") or os.environ.get("ORCHD_ALLOW"):
         sys.stderr.write("orchd: --allow and ORCHD_ALLOW have no effect any more; use orch team update TEAM --allow\n")
     values["ignored_disk"] = os.environ.get(IGNORED_DISK_VARIABLE, "")

@@ -1,12 +1,13 @@
 """Takes a node out of service before its host shuts down or it leaves the cluster.
 
-1. The node closes its published ports, and those for routes, to new connections and announces that it is stopping.
+1. The node closes its published ports and its route ports to new connections, and tells the leader that it is stopping.
    The leader removes the node's tasks from load balancing and prepares their replacements. A task in a graceful
-   replacement keeps serving until another one can take over. If a balancer checks the node's readiness, the ports for
-   routes close only once it has had time to notice.
+   replacement keeps serving until its replacement can take over. If an external load balancer checks the node's
+   readiness, the route ports close only once the balancer has had time to notice.
 2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
-3. The node reports their final statuses. If it has snapshots, it waits until the leader has sent the last ones.
-4. It closes its session. The leader immediately marks it as down.
+3. The node reports the tasks' final statuses. If it has volumes with snapshots, it waits until the leader has sent
+   their last snapshots to the standbys.
+4. The node closes its session. The leader immediately marks it as down.
 
 None of these steps requires a leader. If there is none, the node stops its tasks on its own.
 """
@@ -63,7 +64,7 @@ def is_host_shutting_down() -> bool:
 
 
 class NodeShutdown:
-    """Drains the node, stops its tasks and closes its session."""
+    """The graceful shutdown of a node: drains it, stops its tasks and closes its session with the leader."""
 
     def __init__(
         self,
@@ -85,14 +86,15 @@ class NodeShutdown:
         self._pool = pool
 
     async def run(self, reason: objects.NodeStopReason.ValueType, limit_s: float) -> list[str]:
-        """Stops all tasks and closes the session.
+        """Drains and stops all of the node's tasks, and closes the session with the leader.
 
         Args:
             reason: the reason to report to the leader.
-            limit_s: the longest wait for the tasks after their stop delays, in seconds, whatever their grace periods.
+            limit_s: the longest time to wait for the tasks after their stop delays, even if their grace periods are
+                longer.
 
         Returns:
-            A note for each task that did not stop in time, and for each last snapshot that is missing.
+            A note for each task that did not stop in time, and for each final volume snapshot that was not sent.
         """
         log.info("node.stopping", reason=enum_word(objects.NodeStopReason, reason))
         # Requests that this node is forwarding to other nodes need its network for a moment longer.
@@ -124,7 +126,10 @@ class NodeShutdown:
         return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck] + failures
 
     async def _send_last_snapshots(self) -> list[str]:
-        """Has the leader send the last snapshots to the standbys, even across an election. Returns what has failed."""
+        """Asks the leader to replicate a final snapshot of this node's volumes to their standbys.
+
+        Failures are retried, even across a leader election. Returns a message for each failure that remains.
+        """
         try:
             if not await asyncio.to_thread(self._pool.volumes_with_snapshots):
                 return []
@@ -168,7 +173,8 @@ class NodeShutdown:
 
     def _longest_stop_s(self, limit_s: float) -> float:
         sidecars = (each.prepared for each in self._worker.controllers.values() if each.task.target_task_id)
-        sidecars_s = max((each.stop_grace_s for each in sidecars if each), default=0)  # main tasks stop after them
+        # main tasks stop after their sidecars
+        sidecars_s = max((each.stop_grace_s for each in sidecars if each), default=0)
         stops_s = []
         for controller in self._worker.controllers.values():
             if controller.prepared and not controller.is_finished:
@@ -194,7 +200,7 @@ class NodeShutdown:
 
 
 def _extend_timeout(wait_s: float) -> None:
-    """Tells systemd about a wait, which may be longer than the unit's TimeoutStopSec."""
+    """Extends systemd's stop timeout to cover a wait of `wait_s`, which may exceed the unit's TimeoutStopSec."""
     notify(f"EXTEND_TIMEOUT_USEC={(wait_s + _LEADER_WAIT_S + CLOSE_TIMEOUT_S + STOP_WAIT_S) * 1e6:.0f}")
 
 

@@ -1,4 +1,4 @@
-"""Fetches a cluster's state and images from a backup target. It writes nothing there.
+"""Fetches a cluster's state and images from a backup target for a restore, without writing to the target.
 
 The images are loaded before the manager starts. Otherwise tasks would use up their restarts waiting for them.
 """
@@ -31,7 +31,10 @@ CANNOT_RESTORE: Final = "cannot restore the cluster"
 
 
 class TargetReader:
-    """Reads the backups for one `RestoreFromTarget` call, with or without a running agent."""
+    """Reads a cluster's state and images from a backup target, for one `RestoreFromTarget` call.
+
+    It works whether or not the node's agent is running.
+    """
 
     def __init__(self, request: RestoreFromTargetRequest, options: DaemonOptions) -> None:
         self._request = request
@@ -41,14 +44,24 @@ class TargetReader:
         self._transfer = ImageTransfer(phase=ImageTransfer.PHASE_RESTORING, repository=IMAGES)
 
     async def read_state(self) -> tuple[SavedBackup, bytes, list[str]]:
-        """Works like `read_newest_state`, but raises `FailedPrecondition`."""
+        """Downloads the newest backup of the cluster's state, or the newest up to the requested time.
+
+        Returns:
+            The backup's description, its content, and warnings for the user.
+
+        Raises:
+            FailedPrecondition: the backup cannot be read.
+        """
         try:
             return await read_newest_state(self._request.target, self._request.recovery_key, self._request.at_unix_ms)
         except RelayFailed as error:
             raise FailedPrecondition(CANNOT_RESTORE, error.reason, error.advice) from error
 
     async def load_images(self, image_ids: Sequence[str]) -> AsyncGenerator[RestoreProgress]:
-        """Loads the images that this node lacks. A failure is only a warning, because the rest is worth restoring."""
+        """Restores the given images from the backup target, unless this node has them, and yields progress reports.
+
+        A failure only yields a warning, because the rest of the cluster is still worth restoring.
+        """
         present = await asyncio.to_thread(lambda: ImageStore(self._images_dir, sweep=False).list())
         missing = sorted(set(image_ids) - {image.id for image in present})
         if not missing:
@@ -75,13 +88,16 @@ class TargetReader:
             await self._workers.close()
 
     def name_base_images(self, state: SavedBackup) -> None:
-        """Gives the images that builds need their names back, unless others have those by now. It blocks."""
+        """Restores the tags of the backed-up base images, which builds refer to by name.
+
+        A name that is already in use on this node is left alone. This method blocks.
+        """
         store = ImageStore(self._images_dir, sweep=False)
         taken = {name for image in store.list() for name in image.references}
         for base in state.base_images:
             name, _, image_id = base.partition("@")
             if name not in taken:
-                with suppress(ImageError):  # `load_images` has warned of an image that is missing
+                with suppress(ImageError):  # `load_images` has already warned about a missing image.
                     store.tag(image_id, name, state.time_unix_ms)
 
     async def _load_with_progress(

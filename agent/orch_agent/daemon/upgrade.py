@@ -1,4 +1,7 @@
-"""Stops a network process or proxy that is still running old code after an upgrade. The keeper then restarts it."""
+"""Stops a network process or port proxy that is still running old code after an upgrade of orch.
+
+The keeper then restarts the process with the new code.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ _PROC: Final = Path("/proc")
 
 
 def replace_outdated_network_processes(root: Path) -> None:
-    """Stops the processes that do not report the installed version, and blocks until they have exited.
+    """Stops the network process and the port proxy if they do not run the installed version of orch.
+
+    Blocks until they have exited. The keeper then restarts them.
 
     Args:
         root: the directory of the network process.
@@ -47,9 +52,9 @@ def replace_outdated_network_processes(root: Path) -> None:
 
 
 def network_process_ids(root: Path) -> dict[str, int]:
-    """Returns the PIDs of a node's network process and proxy, by module name.
+    """Returns the PIDs of this node's network process and port proxy, by Python module name.
 
-    It reads /proc because a process of another version may not answer.
+    They are found by scanning /proc, because a process of another version may not answer requests.
     """
     directories = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_DIRECTORY)}
     own_root = (_PROC / "self/root").stat()
@@ -65,12 +70,15 @@ def network_process_ids(root: Path) -> dict[str, int]:
 
 
 def _is_own(process: Path, own_root: os.stat_result) -> bool:
-    """Returns False for containers and other users' processes, which may imitate a command line."""
+    """Returns whether the process at a /proc path has the same root directory and user as this process.
+
+    This excludes containers and other users' processes, which could imitate a command line.
+    """
     return os.path.samestat((process / "root").stat(), own_root) and process.stat().st_uid == os.geteuid()
 
 
 def _is_draining(pid: int) -> bool:
-    """Returns whether a process leads its own session, as a draining proxy does."""
+    """Returns whether a port proxy is only draining its old connections, which it does as a session leader."""
     return os.getsid(pid) == pid
 
 

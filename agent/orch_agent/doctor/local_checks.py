@@ -29,7 +29,7 @@ _MAX_LOOKUPS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """A name that a task must be able to resolve."""
+    """A planned DNS test: a service name to resolve from the network namespace of a task on this node."""
 
     namespace: Path
     network: str
@@ -49,7 +49,11 @@ async def check_resolvers() -> list[calls.NodeFinding]:
 
 
 def resolver_findings(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
-    """Reports a problem if all name servers are unresponsive, and a note if only some are or none is configured."""
+    """Turns the results of probing the node's name servers into findings for `orch doctor`.
+
+    `answering` says for each server whether it responded. The finding is a problem if all servers are unresponsive, and
+    only a note if some are, or if none is configured.
+    """
     silent = [server for server, answers in answering.items() if not answers]
     if not answering:
         return [
@@ -81,7 +85,10 @@ def resolver_findings(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
 def lookups(
     assigned: AssignedObjects, local_node: LocalNode, attached: Collection[str], namespaces: Path
 ) -> list[Lookup]:
-    """Picks one local task and one service name to resolve for each network that has both."""
+    """Plans the DNS tests of a network check: one local task and one service name for each network that has both.
+
+    At most `_MAX_LOOKUPS` are returned.
+    """
     names: dict[str, str] = {}
     for service in assigned.services.values():
         for on in service.networks:
@@ -101,7 +108,7 @@ def lookups(
 
 
 async def check_names(planned: Iterable[Lookup]) -> list[calls.NodeFinding]:
-    """Reports the names that this node's tasks cannot resolve."""
+    """Runs the planned DNS lookups in the tasks' network namespaces, and returns a finding for each failure."""
     findings = await asyncio.gather(*map(_check_name, planned))
     return [finding for finding in findings if finding is not None]
 
@@ -129,12 +136,15 @@ async def _check_name(lookup: Lookup) -> calls.NodeFinding | None:
 def check_mtus(
     assigned: AssignedObjects, local_node: LocalNode, min_path_mtu: int, interface_bytes: int
 ) -> list[calls.NodeFinding]:
-    """Reports networks that cannot adapt to the path MTU because their MTU is fixed or IPv6 needs more.
+    """Returns a finding for each overlay network whose packets are too large for the path to other nodes.
+
+    A network normally adapts to the path MTU. It cannot if its MTU is fixed, or if IPv6 needs more than the path
+    carries.
 
     Args:
         assigned: the node's assignments.
         local_node: this node.
-        min_path_mtu: the largest packet that reaches all other nodes.
+        min_path_mtu: the size in bytes of the largest packet that reaches all other nodes.
         interface_bytes: the local interface's MTU. Packets that exceed only this limit are fragmented and arrive.
     """
     found: list[calls.NodeFinding] = []
@@ -164,11 +174,11 @@ def check_mtus(
 def check_network_process(
     status: Mapping[str, Any], nodes: Iterable[calls.ExaminedNode], data_path_port: int
 ) -> list[calls.NodeFinding]:
-    """Reports the network process's findings: other firewalls, warnings and unresponsive encryption peers.
+    """Turns the network process's status into findings: other firewalls, warnings and unresponsive encryption peers.
 
     Args:
         status: the network process's status response.
-        nodes: the nodes being checked. Those that do not respond to their manager are ignored.
+        nodes: the nodes being checked. Nodes that do not respond to their manager are ignored.
         data_path_port: the cluster's data-path port.
     """
     names = {node.data_path_address: node.hostname for node in nodes if node.answers}

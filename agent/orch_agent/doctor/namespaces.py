@@ -14,7 +14,9 @@ T = TypeVar("T")
 
 
 async def run_inside(namespace: Path, work: Callable[[], T]) -> T:
-    """Runs ``work`` in the namespace mounted at a path. Sockets and threads that it creates inherit the namespace.
+    """Runs ``work`` in a new thread, inside the network namespace that is mounted at the given path.
+
+    Sockets and threads that ``work`` creates inherit the namespace.
 
     Raises:
         OSError, KernelError: the namespace does not exist.

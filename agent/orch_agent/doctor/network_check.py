@@ -1,7 +1,7 @@
-"""Runs this node's steps of a network check.
+"""Runs this node's steps of a cluster-wide network check (`orch doctor network`).
 
-During a check the node has a temporary overlay network with one empty task. The network process creates it like
-any other network, so its results also hold for real tasks.
+During a check the node has a temporary overlay network with one placeholder task, which has no container. The network
+process creates that network like any other, so the results also apply to real tasks.
 """
 
 from __future__ import annotations
@@ -56,7 +56,9 @@ class _Reached(NamedTuple):
 
 
 class NetworkDoctor:
-    """Runs one network check at a time.
+    """Runs this node's part of `orch doctor network`, one check at a time.
+
+    It sets up a temporary overlay network, probes the other nodes over it, and checks the node's own DNS and firewall.
 
     Args:
         link: the connection to the network process.
@@ -89,11 +91,11 @@ class NetworkDoctor:
 
     @property
     def task_ids(self) -> list[str]:
-        """The ID of the placeholder task while a check is in progress."""
+        """A list with the ID of the check's placeholder task while a check is in progress, and otherwise empty."""
         return [plan.NAME] if self._current is not None or self._lock.locked() else []
 
     async def run_step(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        """Runs one step of a network check.
+        """Runs one step of a network check on this node: open (set up), probe the other nodes, or close (clean up).
 
         Raises:
             AgentError: another network check is in progress, or the request is not supported.
@@ -181,7 +183,10 @@ class NetworkDoctor:
             await self._remove()
 
     async def _remove(self) -> None:
-        """Removes the temporary network, even one from an earlier orchd. On failure, reconciliation removes it."""
+        """Removes the check's temporary network and placeholder task, even if an earlier orchd created them.
+
+        Errors are ignored, because the periodic network reconciliation removes any leftovers.
+        """
         with suppress(LinkLost, LinkRefused):
             await self._link.call(protocol.OP_DETACH, {"task_id": plan.NAME}, timeout_s=2)
             await self._link.call(protocol.OP_NETWORK_REMOVE, {"id": plan.NAME}, timeout_s=2)
@@ -244,11 +249,13 @@ class NetworkDoctor:
         return result
 
     async def _probe_overlay(self, path_mtus: Mapping[str, int]) -> _Reached:
-        """Probes the placeholder tasks of other nodes.
+        """Probes the placeholder tasks of other nodes over the temporary overlay, and returns which ones answered.
+
+        Each gets a small packet and a full-size packet and, if the latter is answered, a TCP stream.
 
         Args:
-            path_mtus: the measured path MTU for each address, in bytes. A tiny value means that the host ignores large
-                pings, so the interface's MTU is tried instead.
+            path_mtus: the measured path MTU for each overlay address, in bytes. A tiny value means that the host
+                ignores large pings, so the interface's MTU is tried instead.
         """
         if self._current is None:
             return _Reached(set(), set(), set())
@@ -265,7 +272,11 @@ class NetworkDoctor:
         return await run_inside(self._current.namespace, probe)
 
     async def _forwarded(self, answering: Collection[str]) -> set[str]:
-        """Returns which of the reachable node addresses can also be reached from inside a task."""
+        """Pings other nodes' addresses from the placeholder task, and returns those that reply.
+
+        `answering` are the addresses that reply to the host itself, so this tests whether the host forwards tasks'
+        packets.
+        """
         if self._current is None or not answering:
             return set()
         sent = [Packet(address, SMALL_BYTES) for address in answering]
@@ -274,7 +285,7 @@ class NetworkDoctor:
 
     @staticmethod
     async def _closed_ports(managers: list[calls.ExaminedNode]) -> dict[str, list[int]]:
-        """Returns the manager and join ports that do not accept connections, by node ID."""
+        """Connects to each manager's API port and join port, and returns the ports that are unreachable, by node ID."""
 
         async def closed(address: Address) -> list[int]:
             try:

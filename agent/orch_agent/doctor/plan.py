@@ -25,15 +25,15 @@ ALL_PAIRS_NODES: Final = 32
 
 
 def address_of(position: int) -> IPv4Address:
-    """Returns the address of the node at a position in the list."""
+    """Returns the address on the temporary network of the node at `position` in the list of checked nodes."""
     return SUBNET[_FIRST + position]
 
 
 def peers_of(position: int, count: int) -> list[int]:
-    """Returns the positions of the nodes that a node probes.
+    """Returns which other nodes the node at `position` probes, as positions in the list of `count` checked nodes.
 
-    In a large cluster these are 1, 2, 4, 8 … positions further around the ring. Each node is then probed by up to ten
-    others, and the tested paths connect all nodes.
+    In a small cluster, these are all other nodes. In a large cluster, they are 1, 2, 4, 8 … positions further on,
+    wrapping around. Each node is then probed by up to ten others, and the tested paths connect all nodes.
     """
     if count <= ALL_PAIRS_NODES:
         return [other for other in range(count) if other != position]
@@ -42,7 +42,7 @@ def peers_of(position: int, count: int) -> list[int]:
 
 
 def network(data_path_port: int) -> objects.Network:
-    """Returns the temporary network in the form that the allocator would produce."""
+    """Returns the Network object of the check's temporary overlay, as the leader's allocator would produce it."""
     result = objects.Network(id=NAME, vni=defaults.VNI_DOCTOR, data_path_port=data_path_port)
     result.spec.annotations.name = NAME
     result.ipam.pools.add(subnet=str(SUBNET), gateway=str(GATEWAY))
@@ -50,7 +50,7 @@ def network(data_path_port: int) -> objects.Network:
 
 
 def service(nodes: Sequence[calls.ExaminedNode]) -> dispatcher.ServiceEndpoints:
-    """Returns a service with one task on each responsive node."""
+    """Returns the endpoints of the check's temporary service: one placeholder task on each responsive node."""
     result = dispatcher.ServiceEndpoints(service_id=NAME, name=NAME, mode=types.ENDPOINT_MODE_VIP)
     attachment = result.networks.add(network_id=NAME, virtual_ip=str(VIRTUAL_ADDRESS))
     for position, node in enumerate(nodes):

@@ -16,7 +16,7 @@ _STREAM_TIMEOUT_S: Final = 3.0
 
 
 class _Echo(asyncio.DatagramProtocol):
-    """Sends each datagram back."""
+    """A UDP echo server, which sends each datagram back to its sender."""
 
     _transport: asyncio.DatagramTransport
 
@@ -30,7 +30,7 @@ class _Echo(asyncio.DatagramProtocol):
 
 
 def listening_sockets() -> tuple[socket.socket, socket.socket]:
-    """Opens the UDP and TCP sockets in the calling thread's network namespace."""
+    """Opens the responder's UDP and TCP sockets, in that order, in the calling thread's network namespace."""
     with contextlib.ExitStack() as undo:
         datagrams = undo.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
         datagrams.bind(("", PORT))
@@ -42,7 +42,7 @@ def listening_sockets() -> tuple[socket.socket, socket.socket]:
 
 
 class Responder:
-    """Serves both sockets on the event loop until closed."""
+    """Answers other nodes' probes during a network check: echoes UDP datagrams, and checksums TCP streams."""
 
     def __init__(self, transport: asyncio.BaseTransport, server: asyncio.Server) -> None:
         self._transport = transport

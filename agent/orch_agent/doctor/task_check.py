@@ -1,4 +1,7 @@
-"""Examines a task whose requests fail. Whatever is in doubt yields no finding."""
+"""Diagnoses a task whose requests fail, by checking its port, its DNS and its CPU throttling.
+
+An inconclusive check yields no finding.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from orch_network.limits import DNS_ADDRESS
 from orch_proto import types_pb2 as types
 from orch_proto.node_pb2 import TaskExamineCall, TaskExamineResult, TaskStats
 
-#: Less than the second after which the kernel tries a full backlog again.
+#: The connect timeout. It is less than the second after which the kernel retries a connection to a full backlog.
 _CONNECT_S: Final = 0.5
 _FEWEST_PERIODS: Final = 5
 _THROTTLED_SHARE: Final = 0.9
@@ -26,7 +29,7 @@ _THROTTLED_SHARE: Final = 0.9
 
 @dataclass(frozen=True, slots=True)
 class TaskDoctor:
-    """Answers the leader's `TaskExamineCall`."""
+    """Diagnoses a task on this node whose requests fail, when the leader sends a `TaskExamineCall`."""
 
     assigned: Callable[[], AssignedObjects]
     stats: StatsReader
@@ -34,7 +37,10 @@ class TaskDoctor:
     namespaces: Path
 
     async def examine(self, call: TaskExamineCall) -> TaskExamineResult:
-        """Returns all findings, after about two seconds. The leader decides which of them explain the errors."""
+        """Checks a task's CPU throttling, DNS and listening port, and returns all findings.
+
+        This takes up to about two seconds. The leader decides which of the findings explain the failed requests.
+        """
         tasks = self.assigned().tasks
         task = tasks.get(call.task_id)
         if task is None:
@@ -60,7 +66,11 @@ class TaskDoctor:
 
 
 def is_starved(before: TaskStats, after: TaskStats) -> bool:
-    """Returns whether a task has hit its CPU limit in nearly every period, and has waited longer than it has run."""
+    """Returns whether a task was starved of CPU between two samples of its statistics.
+
+    That is the case if it was throttled in nearly every scheduling period, and spent at least as long throttled as
+    running.
+    """
     periods = after.cpu_periods - before.cpu_periods
     throttled = after.cpu_throttled_periods - before.cpu_throttled_periods
     mostly_waits = after.cpu_throttled_ns - before.cpu_throttled_ns >= after.cpu_usage_ns - before.cpu_usage_ns
@@ -68,13 +78,18 @@ def is_starved(before: TaskStats, after: TaskStats) -> bool:
 
 
 async def check_port(namespace: str | None, addresses: Sequence[str], port: int) -> types.TaskFinding.ValueType | None:
-    """Tries a port at a task's addresses. They must agree, because the proxy may use any of them."""
+    """Tests whether a task accepts TCP connections on a port, by connecting from inside its network namespace.
+
+    Returns:
+        Whether the port is open at all of the task's addresses, only on loopback, or nowhere. None if the test is
+        inconclusive, which includes a port that is open at only some addresses, because the proxy may use any of them.
+    """
     try:
         accepted = [await _accepts(namespace, [address], port) for address in addresses]
         if any(accepted):
             return types.TASK_FINDING_ACCEPTS_LOCALLY if all(accepted) else None
         is_on_loopback = await _accepts(namespace, LOOPBACK, port)
-    except OSError:  # the backlog is full, or the task has exited
+    except OSError:  # The listen backlog is full, or the task has exited.
         return None
     return types.TASK_FINDING_ONLY_LOOPBACK if is_on_loopback else types.TASK_FINDING_NOT_LISTENING
 
@@ -90,7 +105,10 @@ async def _accepts(namespace: str | None, addresses: Sequence[str], port: int) -
 
 
 async def _check_dns(namespace: Path, own_name: str) -> types.TaskFinding.ValueType | None:
-    """The task's own name needs no server outside the node."""
+    """Returns `TASK_FINDING_NO_DNS` if the DNS server does not respond in a task's network namespace, or else None.
+
+    The query is for the task's own service name, which needs no server outside the node.
+    """
     try:
         response = await run_inside(namespace, lambda: probe_packets.resolve(DNS_ADDRESS, own_name))
     except (OSError, KernelError):  # the task has exited

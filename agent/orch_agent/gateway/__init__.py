@@ -1,1 +1,1 @@
-"""The sockets of the Docker Engine API, and the gateway process that serves them."""
+"""Opens the sockets of the Docker Engine API and the web UI, and starts the gateway process that serves them."""

@@ -1,4 +1,7 @@
-"""Socket activation of the gateway. While it is not running, new connections wait in the listeners' queues."""
+"""Socket activation of the gateway, the process that serves the Docker API and the web UI.
+
+While the gateway is not running, new connections wait in the listening sockets' queues.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ def gateway_command(run_dir: Path, tls_names: Iterable[str], log_level: str) -> 
 
 
 class GatewayActivator:
-    """Holds the listening sockets and runs the gateway whenever a client is waiting."""
+    """Owns the listening sockets of the Docker API and the web UI, and starts the gateway when a client connects."""
 
     def __init__(self, command: list[str]) -> None:
         self._command = command
@@ -42,7 +45,10 @@ class GatewayActivator:
         self._has_client = asyncio.Event()
 
     def add(self, listener: GatewayListener, listening: socket.socket) -> None:
-        """Serves a listening socket and takes ownership of it."""
+        """Adds a socket for the gateway to serve, and takes ownership of it.
+
+        It replaces any earlier one for `listener`.
+        """
         self.remove(listener)
         listening.listen(socket.SOMAXCONN)  # Go clients fail at once if the queue of a Unix socket is full.
         self._listeners[listener] = listening
@@ -50,7 +56,7 @@ class GatewayActivator:
         self._listeners_changed.set()
 
     def remove(self, listener: GatewayListener) -> None:
-        """Closes a listener, if it exists, and its connections."""
+        """Closes a listening socket, if it exists, and tells the gateway to close that socket's connections."""
         if listening := self._listeners.pop(listener, None):
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
@@ -58,7 +64,7 @@ class GatewayActivator:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Serves clients until the block ends, then stops the gateway and closes the listeners."""
+        """Starts the gateway on demand while the block runs, then stops it and closes the listening sockets."""
         task = asyncio.create_task(self._run(), name="gateway-process")
         try:
             yield
@@ -103,7 +109,7 @@ class GatewayActivator:
                     listening.accept()[0].close()
 
     async def _run_process(self) -> str:
-        """Runs the gateway once. Returns why it failed, or an empty string if it exited because it was idle."""
+        """Runs the gateway process until it exits. Returns why it failed, or "" if it exited because it was idle."""
         try:
             channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
             with channel, child_end:

@@ -16,20 +16,25 @@ from orch_support import loggers
 
 log = loggers.get("gateway")
 DOCKER_SOCKET = "docker.sock"
-#: Where Docker's clients look by default, and the socket of the system's daemon, which is linked there.
+#: The path at which Docker's clients look by default. It is linked to the socket of the system-wide orchd, below.
 _WELL_KNOWN = Path("/run", DOCKER_SOCKET)
 _SYSTEM_SOCKET = Path("/run/orch", DOCKER_SOCKET)
 _DOCKERD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/docker/current/bin"
 
 
 def open_node_sockets(gateway: GatewayActivator, run_dir: Path, group: str, tls: Address | None) -> None:
-    """Opens the sockets. An unusable TLS address is only logged, because the node's tasks do not depend on it."""
+    """Opens the node's Docker API sockets, ``docker.sock`` and the optional TLS port, and adds them to the gateway.
+
+    The system-wide daemon also links /run/docker.sock to its socket, unless Docker is installed. An unusable TLS
+    address is only logged, because the node's tasks do not depend on it.
+    """
     gateway.add(GatewayListener("local"), unix_listener(run_dir / DOCKER_SOCKET, group=group))
     if run_dir / DOCKER_SOCKET == _SYSTEM_SOCKET:
         _remove_link()
-        # A stopped Docker keeps its path. One that is installed later replaces the link when it starts.
+        # If Docker is installed, leave the path to it even while it is stopped. A Docker that is installed later
+        # replaces the link when it starts.
         if not shutil.which("dockerd", path=os.pathsep.join([_DOCKERD_PATH, *os.get_exec_path()])):
-            with suppress(OSError):  # something else is there
+            with suppress(OSError):  # Another file already has that path.
                 _WELL_KNOWN.symlink_to(_SYSTEM_SOCKET)
     if tls is None:
         return

@@ -25,14 +25,17 @@ _CONTAINER_DIRECTORY: Final = "/dev/orch"
 
 
 class TaskSockets:
-    """Opens and closes the sockets. `directory_of` returns the private directory for a task ID."""
+    """Manages the private Docker API socket of each task that mounts one.
+
+    `directory_of` returns the private directory on the node for a task ID.
+    """
 
     def __init__(self, gateway: GatewayActivator, directory_of: Callable[[str], Path]) -> None:
         self._gateway = gateway
         self._directory_of = directory_of
 
     def open(self, task: Task) -> None:
-        """Creates the task's socket if it needs one, replacing any socket left by a previous daemon.
+        """Creates the task's Docker API socket if it mounts one, replacing any socket left by a previous daemon.
 
         Raises:
             TaskFailure: the socket cannot be created.
@@ -58,11 +61,14 @@ class TaskSockets:
             raise TaskFailure(f"cannot create the Docker API socket: {error}", FAILURE_REASON_MOUNT) from error
 
     def close(self, task_id: str) -> None:
-        """Closes the task's socket and connections, if it has any."""
+        """Closes the task's Docker API socket and its connections, if it has one."""
         self._gateway.remove(GatewayListener("task", task_id))
 
     def mounts(self, task: Task, node: NodeFacts) -> list[Mount]:
-        """Returns the mounts: a symbolic link at each target, then the directory that the links point into."""
+        """Returns the mounts that expose the Docker API socket in a task's container, or none if it has no socket.
+
+        There is a symlink at each requested target, followed by the socket's directory, which the symlinks point into.
+        """
 
         def bind(name: str, target: str, *, link: bool = False) -> Mount:
             source = str(self._directory_of(task.id) / name)

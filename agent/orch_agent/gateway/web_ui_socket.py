@@ -22,7 +22,7 @@ _RETRY_S: Final = 5.0
 class WebUiOptions:
     """Where and how a manager serves the web UI."""
 
-    #: None turns the web UI off.
+    #: The address to listen on. None turns the web UI off.
     address: Address | None = None
     #: The origin that browsers use, if it differs from the address.
     url: str = ""
@@ -31,12 +31,12 @@ class WebUiOptions:
 
     @property
     def gateway_arguments(self) -> list[str]:
-        """What the gateway needs to know."""
+        """The command-line arguments that pass the web UI's URL and TLS files to the gateway process."""
         return ["--page-url", self.url, "--page-files", *self.files]
 
 
 class WebUiSocket:
-    """Listens for the web UI, and tells the manager its address for as long as it does."""
+    """The listening socket of the web UI. While it is open, a file tells the local manager the web UI's URL."""
 
     def __init__(self, gateway: GatewayActivator, run_dir: Path, options: WebUiOptions) -> None:
         self._gateway = gateway
@@ -47,7 +47,10 @@ class WebUiSocket:
         self._retry: asyncio.TimerHandle | None = None
 
     def open(self, advertised_host: str) -> None:
-        """Starts listening. If the port is in use, it logs that once and keeps trying."""
+        """Opens the web UI's socket, unless the web UI is turned off, and writes its URL to a file for the manager.
+
+        If the port is in use, this logs one warning and keeps retrying in the background.
+        """
         is_retry = self._retry is not None
         self.close()
         if (address := self._options.address) is None:
@@ -63,7 +66,7 @@ class WebUiSocket:
             self._retry = asyncio.get_running_loop().call_later(_RETRY_S, self.open, advertised_host)
 
     def close(self) -> None:
-        """Stops listening, which disconnects the open pages."""
+        """Closes the web UI's socket, which disconnects all browsers, and deletes the file with its URL."""
         if self._retry is not None:
             self._retry.cancel()
         self._retry = None

@@ -14,7 +14,7 @@ from orch_runtime.cgroups.interface import read_number, read_table
 
 #: The parts of the state directory that may each be on a file system of their own.
 _DIRECTORIES: Final = ("", "volumes", "volumes/.pool", "images", "snapshots", "logs", "manager")
-#: For cgroup v2 and v1: the files with the limit and the usage, and the entries of memory.stat that count caches.
+#: For cgroup v2 and v1: the limit file, the usage file, and the entries of memory.stat that count caches.
 _CGROUP_FILES: Final = (
     ("memory.max", "memory.current", ("active_file", "inactive_file", "slab_reclaimable")),
     ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
@@ -22,11 +22,14 @@ _CGROUP_FILES: Final = (
 
 
 def read_disks(state_dir: Path, ignored: str = "") -> list[Capacity]:
-    """Returns the space and the inodes of each file system but that of `ignored`, as df(1) counts them. Blocks."""
+    """Returns the used and free space and inodes of each file system that holds part of the state directory.
+
+    The numbers are those of df(1). The file system that contains the path `ignored` is left out. This function blocks.
+    """
     disks: dict[int, tuple[str, os.statvfs_result]] = {}
     for name in _DIRECTORIES:
         directory = state_dir / name
-        with suppress(OSError):  # it does not exist yet, or `NodeHealth` reports it
+        with suppress(OSError):  # The directory does not exist yet, or has a problem that `NodeHealth` reports.
             if (device := directory.stat().st_dev) not in disks:
                 disks[device] = str(directory), os.statvfs(directory)
     if ignored:
@@ -42,7 +45,7 @@ def read_disks(state_dir: Path, ignored: str = "") -> list[Capacity]:
 
 
 def memory_cgroups(parent: str) -> list[Path]:
-    """Returns the directories of the cgroups whose limits bind all containers: `parent` and its ancestors."""
+    """Returns the cgroup directories whose memory limits apply to all containers: `parent` and its ancestors."""
     controllers, unified = read_cgroup_mounts()
     mount = controllers.get("memory", unified)
     relative = PurePath(parent.lstrip("/"))
@@ -50,7 +53,10 @@ def memory_cgroups(parent: str) -> list[Path]:
 
 
 def read_memory(cgroups: Sequence[Path] = (), proc: Path = Path("/proc")) -> Capacity:
-    """Returns the memory of the host, or that of one of the cgroups if it has less left. Caches count as free."""
+    """Returns the node's used and free memory in bytes, counting caches as free.
+
+    The numbers are the host's, unless one of the `cgroups` has a limit that leaves less memory free.
+    """
     lines = (proc / "meminfo").read_text(encoding="ascii").splitlines()
     host = {words[0]: int(words[1]) * 1024 for words in map(str.split, lines)}
     free = min(host["MemAvailable:"] + _zfs_cache_bytes(proc), host["MemTotal:"])
@@ -66,7 +72,7 @@ def read_memory(cgroups: Sequence[Path] = (), proc: Path = Path("/proc")) -> Cap
 
 
 def _zfs_cache_bytes(proc: Path) -> int:
-    """Returns how much of its cache ZFS gives back on demand. MemAvailable leaves that out."""
+    """Returns how many bytes of its cache (the ARC) ZFS frees on demand. MemAvailable does not include them."""
     try:
         lines = (proc / "spl/kstat/zfs/arcstats").read_text(encoding="ascii").splitlines()
         values = {words[0]: words[-1] for words in map(str.split, lines) if words}

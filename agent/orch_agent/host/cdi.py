@@ -1,4 +1,7 @@
-"""Reads the node's specifications of the Container Device Interface (CDI), and finds the hardware behind each name."""
+"""Discovers the node's GPUs and other devices from its Container Device Interface (CDI) specifications.
+
+It also works out which device names refer to the same hardware.
+"""
 
 from __future__ import annotations
 
@@ -24,24 +27,24 @@ from orch_support import loggers
 from orch_support.waiting import until_tick_s
 
 log = loggers.get("node")
-#: A device in a later directory replaces one with the same name in an earlier one.
+#: A device in a later directory overrides a device with the same name in an earlier directory.
 DEFAULT_DIRECTORIES: Final = ("/etc/cdi", "/var/run/cdi")
-#: Each poll reads every file, and parses only those that have changed.
+#: The size of the cache of parsed files. Each poll reads every file, but parses only those that have changed.
 _CACHED_FILES: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Catalogue:
-    """What the specifications describe at one moment."""
+    """A snapshot of the node's CDI devices, the container edits that each needs, and any problems with them."""
 
     devices: list[Device] = field(default_factory=list)
-    #: By qualified name.
+    #: The changes that each device makes to a container, by qualified name, such as ``vendor.com/gpu=0``.
     edits: Mapping[str, DeviceEdits] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
 
 class CdiSpecifications:
-    """Keeps the `catalogue` of some directories up to date."""
+    """Reads the CDI specifications in the given directories, and keeps a `catalogue` of their devices up to date."""
 
     def __init__(self, directories: Sequence[str]) -> None:
         self._directories = [Path(each).absolute() for each in directories]
@@ -49,7 +52,10 @@ class CdiSpecifications:
         self._replace(self.read())
 
     async def watch(self, on_change: Callable[[], None]) -> None:
-        """Polls until cancelled. Directories and device nodes may appear at any time, which inotify would miss."""
+        """Rereads the CDI specifications periodically until cancelled, calling `on_change` after any change.
+
+        It polls because directories and device nodes may appear at any time, which inotify would miss.
+        """
         while True:
             await asyncio.sleep(until_tick_s(defaults.NODE_CHECK_INTERVAL_MS / 1000))
             found = await asyncio.to_thread(self.read)
@@ -63,7 +69,11 @@ class CdiSpecifications:
         self.catalogue = found
 
     def read(self) -> Catalogue:
-        """Reads all specifications. Those that are not valid or not trusted become problems."""
+        """Reads all CDI specification files, and returns a catalogue of their devices.
+
+        Files that are invalid, or that a user other than root could have written, are skipped and listed in its
+        `problems`.
+        """
         edits: dict[str, DeviceEdits] = {}
         problems = []
         for directory in self._directories:
@@ -81,7 +91,7 @@ class CdiSpecifications:
                 else:
                     edits |= found
         nodes = {}
-        exists = cache(os.path.exists)  # all devices of a specification share its common files
+        exists = cache(os.path.exists)  # Cached, because all devices of a specification check the same common files.
         for name, (common, own) in edits.items():
             kind = name.partition("=")[0]
             missing = [file for file in _host_files(common) + _host_files(own) if not exists(file)]
@@ -95,12 +105,13 @@ class CdiSpecifications:
         if len(nodes) > defaults.NODE_DEVICES:
             problems.append(f"only the first {defaults.NODE_DEVICES} of {len(nodes)} CDI devices are offered")
         devices = identify(dict(list(nodes.items())[: defaults.NODE_DEVICES]))
-        problems = [each.encode(errors="replace").decode() for each in dict.fromkeys(problems)]  # file names are bytes
+        # File names may not be valid UTF-8.
+        problems = [each.encode(errors="replace").decode() for each in dict.fromkeys(problems)]
         return Catalogue(devices, edits, problems[: defaults.NODE_DEVICES])
 
 
 def _read_file(path: Path) -> dict[str, DeviceEdits] | str:
-    """Returns the devices of a file, or why it is ignored."""
+    """Returns the devices of a CDI specification file by qualified name, or the reason why the file is ignored."""
     try:
         if reason := _distrust(path):
             return reason
@@ -118,13 +129,17 @@ def _parse_file(data: bytes, *, is_json: bool) -> dict[str, DeviceEdits] | str:
 
 
 def _distrust(path: Path) -> str:
-    """Returns why someone other than root could have written a file. Its hooks would make that user root."""
+    """Returns the reason not to trust a CDI specification file, or "" if only root could have written it.
+
+    A specification's hooks run as root, so any user who can write the file or a directory above it could become root.
+    """
     if not path.is_file():
         return "not a regular file"
     directory = path.parent.resolve()
     for each in _steps(path):
         status = each.lstat()
-        # Nobody can replace root's entries in a sticky directory, but anybody can add links to the one that is read.
+        # A sticky directory on the path is safe, because nobody can replace root's entries in it. That does not apply
+        # to the specification directory itself, to which anybody could add links.
         is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX and each.resolve() != directory
         others_may_write = status.st_mode & 0o022 and not is_sticky and not stat.S_ISLNK(status.st_mode)
         if status.st_uid != 0 or others_may_write:
@@ -133,7 +148,7 @@ def _distrust(path: Path) -> str:
 
 
 def _steps(path: Path) -> Iterator[Path]:
-    """Yields each directory, link and file that the kernel passes on its way to a path, in that order."""
+    """Yields each directory, symlink and file that the kernel visits while it resolves a path, in that order."""
     for part in (*reversed(path.parents), path):
         yield part
         if part.is_symlink():
@@ -141,7 +156,10 @@ def _steps(path: Path) -> Iterator[Path]:
 
 
 def _host_files(edits: Edits) -> list[str]:
-    """Returns the files without which no task can start. An upgrade of a driver may remove them."""
+    """Returns the host files that a device's mounts and hooks need, without which a task cannot start.
+
+    A driver upgrade may remove these files.
+    """
     sources = [mount.host_path for mount in edits.mounts if mount.host_path.startswith("/")]
     return sources + [hook.path for hook in edits.hooks if hook.hook_name == "createContainer"]
 
@@ -151,11 +169,13 @@ def _numbers(edits: Edits) -> frozenset[str]:
 
 
 def identify(nodes: Mapping[str, frozenset[str]]) -> list[Device]:
-    """Returns the hardware behind each qualified name, given its own device nodes.
+    """Works out which physical hardware each CDI device name refers to, and returns a `Device` for each name.
 
-    Names with the same nodes are one device. A name whose nodes include those of another is a group, and ``all`` is the
-    group of its kind. A node that different devices have, such as /dev/kfd, is nobody's. A device without a node of its
-    own is known by its name.
+    `nodes` maps each qualified name to its own device nodes, without those that its whole specification shares.
+
+    Names with the same device nodes are aliases of one device. A name whose nodes include those of another name is a
+    group, and ``all`` is the group of all devices of its kind. A node that several devices share, such as /dev/kfd,
+    identifies none of them. A device without a node of its own is identified by its name.
     """
     distinct = set(filter(None, nodes.values()))
     singles = {each for each in distinct if not any(other < each for other in distinct)}

@@ -1,4 +1,4 @@
-"""The format of a specification of the Container Device Interface (CDI)."""
+"""Parses and validates the specification files of the Container Device Interface (CDI)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _Texts = Annotated[tuple[Text, ...], Meta(max_length=4096)]
 
 
 class NodeEdit(Struct, frozen=True, rename="camel"):
-    """An entry of ``deviceNodes``."""
+    """A device node to create in a container: an entry of ``deviceNodes`` in a CDI specification."""
 
     path: Text
     host_path: Text = ""
@@ -40,14 +40,15 @@ class NodeEdit(Struct, frozen=True, rename="camel"):
     permissions: Text = ""
 
     def resolve(self) -> DeviceNode:
-        """Returns the node. The host's node supplies what the specification leaves out.
+        """Returns the complete device node, taking details that the specification omits from the host's device.
 
         Raises:
-            LookupError: the host's node is needed and does not exist, or has other numbers than the specification says.
+            LookupError: the host's device node is needed but does not exist, or its type or numbers differ from the
+                specification's.
         """
         path = normal_path("deviceNodes.path", self.path)
         source = self.host_path or path
-        kind = self.type.replace("u", "c")  # synonyms in mknod(1)
+        kind = self.type.replace("u", "c")  # "u" and "c" are synonyms in mknod(1)
         node = device_at(Path(source), path)
         if node is None:
             if not (kind and self.major):
@@ -67,7 +68,7 @@ class NodeEdit(Struct, frozen=True, rename="camel"):
 
 
 class MountEdit(Struct, frozen=True, rename="camel"):
-    """An entry of ``mounts``."""
+    """A mount to add to a container: an entry of ``mounts`` in a CDI specification."""
 
     container_path: Text
     host_path: Text
@@ -75,12 +76,12 @@ class MountEdit(Struct, frozen=True, rename="camel"):
     options: _Texts = ()
 
     def mount(self) -> Mount:
-        """Returns the mount for the runtime."""
+        """Converts this entry to the container runtime's `Mount`. The type defaults to a bind mount."""
         return Mount(self.container_path, self.type or "bind", self.host_path, self.options)
 
 
 class Hook(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """An entry of ``hooks``."""
+    """A command to run at one stage of a container's life cycle: an entry of ``hooks`` in a CDI specification."""
 
     hook_name: Text
     path: Text
@@ -90,12 +91,12 @@ class Hook(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     timeout: int = defaults.DEVICE_HOOK_TIMEOUT_MS // 1000
 
     def plan(self) -> HookPlan:
-        """Returns the hook for the runtime."""
+        """Converts this hook to the form that the container runtime executes."""
         return {"path": self.path, "args": list(self.args), "env": list(self.env), "timeout_s": self.timeout}
 
 
 class Edits(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A ``containerEdits`` object."""
+    """The changes that a CDI device makes to a container (``containerEdits``), such as variables and mounts to add."""
 
     env: _Texts = ()
     device_nodes: Annotated[tuple[NodeEdit, ...], _LIMITED] = ()
@@ -105,7 +106,7 @@ class Edits(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
 
 
 class DeviceEdits(NamedTuple):
-    """The edits of a device's whole specification, and its own."""
+    """The container edits of one CDI device: those common to its whole specification, and its own."""
 
     common: Edits
     own: Edits
@@ -125,7 +126,11 @@ class _Specification(Struct, rename="camel"):
 
 
 def read_specification(document: object) -> dict[str, DeviceEdits]:
-    """Returns the edits of each device by its qualified name. Raises InvalidConfig."""
+    """Validates a parsed CDI specification, and returns the container edits of each device by its qualified name.
+
+    Raises:
+        InvalidConfig: the specification is not valid.
+    """
     specification = read_document(document, _Specification, "")
     if not KIND.fullmatch(specification.kind):
         raise InvalidConfig("kind", "must have the form vendor.com/class")
@@ -143,7 +148,10 @@ def read_specification(document: object) -> dict[str, DeviceEdits]:
 
 
 def _check_edits(edits: Edits) -> None:
-    """Runs the runtime's checks early, so that the node does not offer a device with which no task can start."""
+    """Validates a device's container edits with the runtime's own checks, and raises InvalidConfig if they fail.
+
+    Checking this early keeps the node from offering a device with which no task could start.
+    """
     check_environment(edits.env)
     for node in edits.device_nodes:
         normal_path("deviceNodes.path", node.path)

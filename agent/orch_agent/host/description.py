@@ -1,4 +1,4 @@
-"""Builds the node's description: its name, platform, resources and kernel features."""
+"""Builds the description that a node reports to the leader: its name, platform, resources and kernel features."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ def cgroup_version() -> str:
 
 
 def _features(data_path_address: str) -> list[str]:
-    """Returns the node's networking features. A rootless node is behind NAT and has none."""
+    """Returns the networking features that the node's kernel supports.
+
+    A node without a data-path address, such as a rootless node behind NAT, reports none.
+    """
     if not data_path_address:
         return []
     try:
@@ -60,7 +63,7 @@ def describe_node(
     route_problem: str = "",
     cdi: Catalogue | None = None,
 ) -> objects.NodeDescription:
-    """Returns the node's current description.
+    """Returns the description that this node reports to the leader, with its current resources and features.
 
     Args:
         hostname: the node's name.
@@ -69,9 +72,9 @@ def describe_node(
         data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
         generic_resources: the resources that the node offers besides CPU and memory.
         problems: the reasons why the node currently cannot start tasks.
-        web_ui_port: where the node serves the web UI if it is a manager.
+        web_ui_port: the port on which the node serves the web UI if it is a manager, or 0.
         route_problem: the reason why the node cannot serve routes.
-        cdi: what its CDI specifications describe.
+        cdi: the devices from the node's CDI specifications.
     """
     features = _features(data_path_address)
     return objects.NodeDescription(

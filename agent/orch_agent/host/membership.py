@@ -14,7 +14,10 @@ from orch_support.state_files import remove_file, write_file
 
 
 class NodeMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A node's cluster membership. The role is not stored here: it comes from the certificate."""
+    """The saved record of a node's cluster membership: its IDs, its addresses and the known managers.
+
+    The node's role is not stored here, because it comes from the certificate.
+    """
 
     #: This node's ID.
     node_id: str
@@ -28,7 +31,8 @@ class NodeMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data_path_address: str
     #: The ``host:port`` of each last known manager. Never empty.
     managers: tuple[str, ...]
-    #: This node's client certificate for etcd. If empty, it is at the same paths as on the other managers.
+    #: The path of this node's client certificate for etcd. If empty, the certificate and key are at the same paths as
+    #: on the other managers.
     datastore_cert_file: str = ""
     datastore_key_file: str = ""
     #: The name by which the cluster knows this node. Empty until its first session.
@@ -64,14 +68,22 @@ class NodeStateFile:
         return membership
 
     def load_verified(self, identities: IdentityStore) -> NodeMembership | None:
-        """Like `load`, but also raises FailedPrecondition if a member's certificate is missing or damaged."""
+        """Loads the membership and checks that the node also has a certificate. Returns None if it is not in a cluster.
+
+        Raises:
+            FailedPrecondition: the membership file is damaged, or the certificate is missing or damaged.
+        """
         membership = self.load()
         if membership is not None and identities.load() is None:
             raise FailedPrecondition(f"cannot read {identities.directory}", "it is missing", RESTORE_OR_LEAVE)
         return membership
 
     def archive_manager_state(self) -> list[str]:
-        """Renames the manager's state, which may be the cluster's only copy. Returns notes for the user."""
+        """Moves the manager's state directory aside under a unique name, and returns a note that tells the user where.
+
+        The state is not deleted, because it may be the cluster's only copy. Returns no note if there is no such
+        directory.
+        """
         manager = self._path.with_name("manager")
         if not manager.exists():
             return []

@@ -28,7 +28,7 @@ _MAX_RESERVE_SHARE = 0.02
 
 
 class ProcessHealth:
-    """Tracks a helper process's health across periodic checks."""
+    """Decides from periodic checks whether the supervisor or the network process is crash-looping or unresponsive."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -38,7 +38,10 @@ class ProcessHealth:
         self._silent_checks = 0
 
     def observe(self, now_s: float, *, answered: bool, crashed: bool) -> str:
-        """Records the result of a check and returns the current problem, or an empty string."""
+        """Records the result of one health check of the process.
+
+        Returns the process's problem, or "" if it is healthy.
+        """
         self._silent_checks = 0 if answered else self._silent_checks + 1
         if crashed:
             self._crashes += 1
@@ -70,13 +73,13 @@ def storage_problem(usage: os.statvfs_result, reserve_bytes: int, *, recovering:
 
 
 class NodeHealth:
-    """Watches the supervisor, the network process and the node's file systems.
+    """Monitors the supervisor, the network process and the disks for problems that keep the node from starting tasks.
 
     Args:
         runtime: the link to the supervisor.
         network: the link to the network process.
         state_dir: the node's state directory.
-        run_dir: its run directory.
+        run_dir: the node's run directory.
     """
 
     def __init__(self, runtime: PacketLink, network: PacketLink, state_dir: Path, run_dir: Path) -> None:
@@ -91,7 +94,7 @@ class NodeHealth:
         return sorted(filter(None, self._problems.values()))
 
     def is_unusable(self, directory: str) -> bool:
-        """Returns whether one of the `problems` is about a directory."""
+        """Returns whether the given directory currently has a storage problem, such as being full or read-only."""
         return bool(self._problems.get(Path(directory)))
 
     async def run(self, on_change: Callable[[], None]) -> None:
@@ -126,12 +129,12 @@ class NodeHealth:
         found = dict.fromkeys(self._reserves, "")
         for directory, reserve_bytes in self._reserves.items():
             if found.get(directory.parent):
-                continue  # the problem of the state directory is reported only once
+                continue  # Do not repeat the state directory's problem for its subdirectories.
             recovering = bool(self._problems.get(directory))
             try:
                 found[directory] = storage_problem(os.statvfs(directory), reserve_bytes, recovering=recovering)
             except FileNotFoundError:
-                continue  # the first task creates it
+                continue  # The directory does not exist until the first task creates it.
             except OSError as error:
                 found[directory] = f"is not accessible ({error.strerror})"
         return found

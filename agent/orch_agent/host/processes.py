@@ -1,4 +1,4 @@
-"""Supervises the daemon's child processes and builds the command lines of those that the keeper runs."""
+"""Supervises orchd's child processes, and builds the command lines of the processes that the keeper runs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,11 @@ HAPROXY_MODULE = "orch_agent.ingress.launcher"
 
 
 async def wait_for_exit(pid: int) -> None:
-    """Waits until any process has exited. Raises `ProcessLookupError` if it does not exist."""
+    """Waits until the process with this PID has exited. It need not be a child of this process.
+
+    Raises:
+        ProcessLookupError: the process does not exist.
+    """
     loop = asyncio.get_running_loop()
     exited = asyncio.Event()
     pidfd = pidfd_open(pid)
@@ -98,12 +102,12 @@ class ChildProcess:
 
 
 def describe_exit(status: int) -> str:
-    """Says how a child process ended, such as "exited with status 1". A negative status stands for a signal."""
+    """Returns a phrase for how a process ended, such as "exited with status 1". A negative status is a signal."""
     return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
 
 async def stop_process(process: asyncio.subprocess.Process) -> None:
-    """Terminates a process, and kills it if it does not exit in time."""
+    """Stops a process with SIGTERM, and with SIGKILL if it has not exited after `STOP_WAIT_S`."""
     if process.returncode is not None:
         return
     process.terminate()
@@ -118,7 +122,7 @@ def network_command(*, root: Path, node: str) -> list[str]:
 
 
 def proxy_command(*, root: Path) -> list[str]:
-    """Returns the command line of the proxy, which the keeper runs when the network process needs it."""
+    """Returns the command line of the port proxy, which the keeper runs when the network process needs it."""
     return python_module(PROXY_MODULE, str(root / PROXY_DIRECTORY))
 
 

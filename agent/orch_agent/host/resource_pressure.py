@@ -26,23 +26,24 @@ from orch_support.state_files import write_file
 from orch_support.waiting import until_tick_s
 
 _log = loggers.get("node")
-#: A multiple of the other checks' interval, so that an idle node wakes no more often.
+#: The time between readings. It is a multiple of the other checks' interval, so that it causes no extra wake-ups on an
+#: idle node.
 _INTERVAL_S: Final = 2 * defaults.NODE_CHECK_INTERVAL_MS / 1000
-#: Pressure on a resource is described again when it has changed by this many percentage points.
+#: A resource under pressure is reported again when its usage has changed by this many percentage points.
 _MARKED_CHANGE: Final = 2
-#: How often its consumers are measured if it does not change.
+#: How often the biggest consumers of a resource under pressure are measured again while its usage is steady.
 _REFRESH_MINUTES: Final = 15
-#: A resource and its path.
+#: Identifies a resource: its kind ("space", "inodes" or "memory") and, for a disk, its path.
 _Key = tuple[str, str]
 
 
 class ResourcePressureMonitor:
-    """Tracks which of the node's resources are under pressure.
+    """Monitors the node's disk space, inodes and memory, and tracks which of them are under pressure.
 
     Args:
-        file: keeps that state for the next orchd. It must not be on a disk that may be full.
-        read: returns the present figures.
-        find_consumers: returns what uses a resource. It may take long.
+        file: where the state is saved for the next orchd. It must not be on a disk that may be full.
+        read: returns the current usage of each resource.
+        find_consumers: returns what is using a resource. It may be slow.
     """
 
     def __init__(
@@ -58,7 +59,8 @@ class ResourcePressureMonitor:
         with suppress(OSError, DecodeError):
             saved = NodeDescription.FromString(file.read_bytes())
             self._pressures = {_key(each.capacity): each for each in saved.resource_pressures}
-        #: The latest figures that were high. A short dip must not be reported as the extent of the pressure.
+        #: The latest high reading of each resource. Low readings are left out, so that a short dip is not reported as
+        #: the extent of the pressure.
         self._readings = {key: each.capacity for key, each in self._pressures.items()}
         self._alarms = dict.fromkeys(self._pressures, Alarm(is_raised=True))
 
@@ -68,7 +70,7 @@ class ResourcePressureMonitor:
         return list(self._pressures.values())
 
     async def run(self, on_change: Callable[[], None]) -> None:
-        """Takes readings until cancelled, and calls `on_change` whenever `pressures` changes."""
+        """Measures the node's resources periodically until cancelled, calling `on_change` when `pressures` changes."""
         describing: dict[_Key, asyncio.Task[None]] = {}
         async with TaskGroup() as group:
             while True:
@@ -106,19 +108,19 @@ class ResourcePressureMonitor:
             self._publish(on_change)
 
     async def _describe(self, key: _Key, on_change: Callable[[], None]) -> None:
-        """Keeps the figures and consumers of a resource under pressure roughly current.
+        """Keeps refreshing the reported usage and biggest consumers of one resource under pressure, until cancelled.
 
-        Each change costs the managers a write.
+        Only significant changes are published, because each costs the managers a write.
         """
         while True:
             old = self._pressures[key]
             new = ResourcePressure(capacity=self._readings[key], since_unix_ms=old.since_unix_ms, number=old.number)
             try:
                 found = await self._find_consumers(new.capacity)
-            except Exception as error:  # the pressure matters more than its details
+            except Exception as error:  # The pressure must be reported even if its consumers are unknown.
                 _log.exception("node.consumers_unknown", error)
                 found = old.consumers
-            # What has less than a hundredth explains nothing.
+            # Leave out consumers that account for less than 1% of the usage.
             notable = (each for each in found if each.is_partial or each.amount * 100 >= new.capacity.used)
             new.consumers.extend(sorted(notable, key=lambda each: -each.amount)[: defaults.PRESSURE_CONSUMERS])
             if self._has_moved(key) or _names(new) != _names(old):
@@ -135,7 +137,7 @@ class ResourcePressureMonitor:
         return is_marked or now.cannot_grow != reported.cannot_grow or is_full_disk(now) != is_full_disk(reported)
 
     def _publish(self, on_change: Callable[[], None]) -> None:
-        with suppress(OSError):  # the next orchd then evaluates the readings again
+        with suppress(OSError):  # If the file cannot be written, the next orchd evaluates the readings again.
             write_file(
                 self._file, NodeDescription(resource_pressures=self.pressures).SerializeToString(), durable=False
             )

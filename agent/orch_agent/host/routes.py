@@ -1,4 +1,7 @@
-"""Reads and watches the host's routes, which the node reports so that automatic subnets avoid them."""
+"""Reads and watches the host's IP routes.
+
+The node reports them to the leader, so that automatically allocated subnets do not overlap them.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,21 @@ from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_support import loggers
 
 log = loggers.get("node")
-#: RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
+#: The netlink multicast groups for address and route changes: RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR, RTMGRP_IPV4_ROUTE
+#: and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
 _GROUPS: Final = 0x10 | 0x100 | 0x40 | 0x400
-#: Routes change in bursts. Changes within this time are reported together.
+#: The debounce time. Routes change in bursts, and changes within this time are reported together.
 _BURST_S: Final = 0.1
-#: The links to orch's own routers. Their IPv4 addresses are link-local, and so are never reported either.
+#: The IPv6 subnet of the links to orch's own routers, which is not reported. The links' IPv4 addresses are link-local,
+#: and so are never reported either.
 _UPLINKS: Final = Subnet(limits.UPLINK_POOL6, limits.UPLINK_PREFIX_LENGTH6)
 
 
 def host_routes() -> list[str]:
-    """Returns the summarized destinations of all routing tables of both families, including local addresses."""
+    """Returns the subnets that the host has routes to, summarised into a limited number of CIDR prefixes.
+
+    It covers all IPv4 and IPv6 routing tables, including local addresses. The list is empty if they cannot be read.
+    """
     try:
         with closing(NetlinkSocket(NETLINK_ROUTE)) as link:
             bodies = [body for family in (IPV4, IPV6) for body in link.dump(rt.list_routes(family))]
@@ -59,7 +67,7 @@ async def watch_host(changed: Callable[[], None]) -> None:
 
 
 async def watch_routes(changed: Callable[[], None]) -> None:
-    """Calls ``changed`` whenever the result of `host_routes` changes, until cancelled."""
+    """Watches the host's IP routes until cancelled, and calls ``changed`` whenever `host_routes` changes."""
     known = host_routes()
 
     def compare() -> None:

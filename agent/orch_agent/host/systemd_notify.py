@@ -16,7 +16,9 @@ _PINGS_PER_TIMEOUT = 4
 
 @functools.cache
 def take_environment() -> tuple[str, float]:
-    """Removes systemd's variables from the environment, so that child processes do not inherit them.
+    """Returns systemd's notification settings, and removes them from the environment so that no child inherits them.
+
+    The result is cached, so later calls return the same values.
 
     Returns:
         The address of the notification socket (empty without systemd), and the watchdog timeout in seconds (0 if off).
@@ -30,7 +32,7 @@ def take_environment() -> tuple[str, float]:
 
 
 def notify(message: str) -> None:
-    """Sends a message such as ``READY=1``. Does nothing without systemd, and only logs a failure."""
+    """Sends systemd a status message such as ``READY=1``. Does nothing without systemd, and only logs a failure."""
     address, _ = take_environment()
     if not address:
         return
@@ -43,7 +45,7 @@ def notify(message: str) -> None:
 
 
 def feed_watchdog() -> None:
-    """Pings the watchdog periodically from the event loop, so that systemd restarts a hung daemon."""
+    """Starts pinging systemd's watchdog periodically from the event loop, so that systemd restarts a hung daemon."""
     _, timeout_s = take_environment()
     if timeout_s:
         notify("WATCHDOG=1")

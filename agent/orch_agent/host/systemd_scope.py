@@ -32,7 +32,7 @@ _PROPERTIES = (
     # Units stop in reverse order: first orchd, which stops the containers, then the scope, then the network.
     "Before=orchd.service",
     "After=network.target remote-fs.target",
-    # Matters only if orchd is not running when the host shuts down.
+    # This timeout matters only if orchd is not running when the host shuts down.
     f"TimeoutStopSec={defaults.STOP_GRACE_MS}ms",
 )
 #: The settings that apply to the keeper and its descendants instead of those of orchd.service.
@@ -50,7 +50,7 @@ _KEEPER_PROPERTIES = (
 
 @dataclass(frozen=True, slots=True)
 class ContainerScope:
-    """A node's systemd scope for containers."""
+    """The delegated systemd scope that contains a node's containers and the processes that outlive orchd."""
 
     #: The unit name, such as ``orch-containers.scope``.
     unit: str
@@ -61,10 +61,10 @@ class ContainerScope:
         return f"/{_SLICE}/{self.unit}/tasks"
 
     def launch_prefix(self) -> list[str]:
-        """Returns a command prefix that runs a program in the scope, outside orchd's sandbox.
+        """Returns a command prefix that runs an executable in the containers' scope, outside orchd's sandbox.
 
-        The program is started by systemd, because a child of orchd would inherit its seccomp filter, capability
-        bounding set and ``no_new_privs`` and pass them on to every container. Use the prefix inside `kept_active`.
+        The process is started by systemd, because a child of orchd would inherit orchd's seccomp filter, capability
+        bounding set and ``no_new_privs``, and pass them on to every container. Use the prefix inside `kept_active`.
         """
         files = (mount / _SLICE / self.unit / _RUNTIME_LEAF / "cgroup.procs" for mount in _service_hierarchies())
         script = "".join(f"echo 0 >{shlex.quote(str(file))} && " for file in files) + 'exec "$@"'
@@ -72,7 +72,9 @@ class ContainerScope:
         return [*command, *(f"--property={setting}" for setting in _KEEPER_PROPERTIES), "sh", "-c", script, "sh"]
 
     def kept_active(self) -> contextlib.AbstractContextManager[None]:
-        """Creates the scope if needed, and keeps it active for a block that starts a keeper.
+        """Returns a context manager that creates the systemd scope if needed, and keeps it alive during the block.
+
+        Start the keeper inside the block, because systemd removes a scope that has no process.
 
         Raises:
             RuntimeUnavailable: systemd did not create the scope.
@@ -86,7 +88,7 @@ class ContainerScope:
 
     @contextlib.contextmanager
     def _created(self) -> Iterator[None]:
-        """Creates the scope around a placeholder process, which exits when its input closes."""
+        """Creates the systemd scope with a placeholder process, which keeps the scope alive until the block ends."""
         command = ["systemd-run", "--scope", "--quiet", "--collect", f"--unit={self.unit}", f"--slice={_SLICE}"]
         command += [*(f"--property={setting}" for setting in _PROPERTIES), "sh", "-c", "echo; read -r line"]
         pipe = subprocess.PIPE
@@ -104,7 +106,7 @@ class ContainerScope:
 
 
 def _service_hierarchies() -> set[Path]:
-    """Returns the mount point of each hierarchy in which systemd tracks orchd's service."""
+    """Returns the mount point of each cgroup hierarchy in which systemd tracks orchd's service."""
     controllers, unified = read_cgroup_mounts()
     mounts = set()
     for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():

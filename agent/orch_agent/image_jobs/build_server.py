@@ -1,4 +1,4 @@
-"""Accepts build requests on a local Unix socket and through relays.
+"""Accepts image build requests, from a local Unix socket and relayed through a manager.
 
 The socket is next to the manager's and has the same owner and mode, so the same users can access both. A local client
 talks directly to the build process.
@@ -31,7 +31,7 @@ _PEER = struct.Struct("3i")
 
 
 class BuildServer:
-    """A server that passes build requests to image workers.
+    """Accepts image build requests from local and remote clients, and runs each in an image worker process.
 
     Args:
         workers: the pool that runs the builds.
@@ -88,7 +88,7 @@ class BuildServer:
         )
 
     async def run(self) -> None:
-        """Accepts local connections until cancelled."""
+        """Listens on the local build socket until cancelled, and passes each connection to a new build process."""
         with servers.unix_listener(self._socket, group=servers.SOCKET_GROUP) as listener:
             try:
                 while True:
@@ -110,7 +110,11 @@ class BuildServer:
     async def serve(
         self, call: calls.ImageBuildCall, client: ClientStream, scope: ImageScope, *, for_admin: bool
     ) -> None:
-        """Forwards a build session between a relay and a build process."""
+        """Serves a relayed build: starts a build process, and forwards data between it and the client.
+
+        `scope` limits the build to the caller's team. Only a build with `for_admin` may use privileged steps or the
+        host network.
+        """
         settings = self._build_settings(for_admin=for_admin)
         settings = replace(settings, scope=scope, quota_group=self._quota_group(scope.team))
         if for_admin or scope.team:

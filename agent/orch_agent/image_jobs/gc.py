@@ -31,21 +31,22 @@ from orch_support import loggers
 log = loggers.get("images")
 CHECK_PERIOD_S = 60.0
 RPC_TIMEOUT_S = 10.0
-#: A recently added or used image may belong to a task that is still being prepared.
+#: Automatic collection spares images that were added or used within this time, because they may belong to a task that
+#: is still being prepared.
 MIN_AGE_S = 600.0
 OFF = "off"
 
 
 @dataclass(frozen=True, slots=True)
 class Watermarks:
-    """Disk usage thresholds in per cent. Collection starts above `high` and stops at `low`."""
+    """Disk usage thresholds in per cent. Image garbage collection starts above `high` and stops at `low`."""
 
     high: float
     low: float
 
     @classmethod
     def read(cls, text: str) -> Watermarks | None:
-        """Parses a value such as ``85,80``. Returns None for ``off``.
+        """Parses the high and low percentages from a value such as ``85,80``. Returns None for ``off``.
 
         Raises:
             ValueError: the text is invalid.
@@ -76,13 +77,13 @@ class FileSystemUsage:
         return cls(used, used + found.f_bavail * found.f_frsize)
 
     def above(self, per_cent: float) -> int:
-        """Returns the bytes used above a percentage. The result is negative if usage is lower."""
+        """Returns by how many bytes the usage exceeds `per_cent` of the capacity. Negative if the usage is lower."""
         return self.used_bytes - int(self.size_bytes * per_cent / 100)
 
 
 @dataclass(frozen=True, slots=True)
 class CollectionResult:
-    """The result of one garbage collection run."""
+    """The result of one image garbage collection: the names untagged, the image IDs deleted and the bytes freed."""
 
     untagged: tuple[str, ...]
     deleted: tuple[str, ...]
@@ -149,7 +150,9 @@ class ImageGarbageCollector:
         self.freed_bytes += await asyncio.to_thread(self._cache.trim)
 
     async def check(self) -> CollectionResult | None:
-        """Collects garbage if disk usage is above the high watermark. Returns None otherwise.
+        """Removes unused images if disk usage is above the high watermark, until it falls to the low watermark.
+
+        Returns None if usage is not above the high watermark, or if automatic collection is off.
 
         Raises:
             ImageError: collection failed.
@@ -224,7 +227,11 @@ class ImageGarbageCollector:
         return sorted(chosen, key=lambda image: (bool(image.references), last_used.get(image.id, 0.0)))
 
     async def _needed_ids(self, candidates: Sequence[ImageInfo]) -> set[str]:
-        """Returns the IDs of the candidates that services still need, according to a manager."""
+        """Asks a manager which of the given images are still needed by services, and returns their IDs.
+
+        Raises:
+            CollectionRefused: no manager answered.
+        """
         if not candidates:
             return set()
         channel = self._channel()
@@ -259,7 +266,7 @@ class ImageGarbageCollector:
         for image in unused:
             if has_enough_space():
                 break
-            if image.references and cache_pending:  # The build cache goes before the first tagged image.
+            if image.references and cache_pending:  # Clear the build cache before removing the first tagged image.
                 cache_pending = False
                 freed += self._cache.clear()
                 if has_enough_space():

@@ -1,4 +1,4 @@
-"""What the daemon and an image job send each other (see `orch_support.helper_protocol`)."""
+"""The messages between the daemon and an image job, such as a pull (see `orch_support.helper_protocol`)."""
 
 from dataclasses import asdict
 from typing import Any
@@ -13,7 +13,7 @@ from orch_support.helper_protocol import Message
 
 
 class Pull(Message, frozen=True):
-    """Pulls an image from its registry."""
+    """Asks an image job to pull an image from its registry."""
 
     reference: str
     login: Login | None = None
@@ -21,28 +21,28 @@ class Pull(Message, frozen=True):
 
 
 class Push(Message, frozen=True):
-    """Pushes an image to its registry."""
+    """Asks an image job to push an image to its registry."""
 
     reference: str
     login: Login | None
 
 
 class Save(Message, frozen=True):
-    """Writes images to the archive."""
+    """Asks an image job to write images to an archive, for `docker save` or for another node."""
 
     references: list[str]
-    #: The chain IDs of the layers that the receiver has.
+    #: The chain IDs of the layers to leave out, because the receiver already has them.
     leave_out: list[str]
-    #: Set if another node fetches the image.
+    #: Whether to include the registry's manifests. Set if another node fetches the image.
     with_origins: bool
 
 
 class Load(Message, frozen=True):
-    """Loads the images in a user's archive."""
+    """Asks an image job to load the images in a user's archive (`docker load`)."""
 
 
 class Accept(Message, frozen=True):
-    """Loads one image from another node's archive, and checks it against its ID."""
+    """Asks an image job to load one image from another node's archive, and to verify it against its ID."""
 
     image_id: str
     reference: str
@@ -50,23 +50,23 @@ class Accept(Message, frozen=True):
 
 
 class Import(Message, frozen=True):
-    """Creates an image from the archive of a root file system."""
+    """Asks an image job to create an image from the archive of a root file system (`docker import`)."""
 
     reference: str
-    #: Lines of a Dockerfile.
+    #: Dockerfile instructions to apply to the image's configuration.
     changes: list[str]
     platform: str
 
 
 class Commit(Message, frozen=True):
-    """Creates an image that has the archive as a layer on top of `parent`."""
+    """Asks an image job to create an image by adding the archive as a layer on top of `parent` (`docker commit`)."""
 
     reference: str
     message: str
     parent: str
     #: Image configurations that override the parent's, in this order.
     configs: list[dict[str, Any]]
-    #: Lines of a Dockerfile, which are applied last.
+    #: Dockerfile instructions to apply to the configuration, after `configs`.
     changes: list[str]
 
 
@@ -74,7 +74,7 @@ Work = Pull | Push | Save | Load | Accept | Import | Commit
 
 
 class ImageJob(Message, frozen=True):
-    """The request for a job other than a build."""
+    """The request that the daemon sends to an image worker for any job but a build, such as a pull or a save."""
 
     #: The image store's directory.
     root: str
@@ -85,7 +85,10 @@ class ImageJob(Message, frozen=True):
 
 
 class BuildSettings(Message, frozen=True):
-    """The node's part of a build's request; see `BuildEnvironment`. The client sends the rest."""
+    """The settings that the node supplies to a build process, such as its sockets and the permitted privileges.
+
+    The client sends the rest of the request. `BuildEnvironment` describes most of the fields.
+    """
 
     images: str
     runtime_socket: str
@@ -106,23 +109,23 @@ class BuildSettings(Message, frozen=True):
 
 
 class Progress(Message, frozen=True):
-    """A line for the user."""
+    """A line of progress text from an image job, to show to the user."""
 
     text: str
 
 
 class Transferred(Message, frozen=True):
-    """How far a pull or a push has come."""
+    """A progress report from an image job on the transfer of a pull or a push."""
 
     transfer: Transfer
 
     def to_proto(self) -> ImageTransfer:
-        """Returns the message for clients."""
+        """Converts the progress report to the protobuf message that clients receive."""
         return ImageTransfer(**asdict(self.transfer))
 
 
 class Pushed(Message, frozen=True):
-    """The manifest that the registry has accepted."""
+    """An image job's report that the registry has accepted a pushed manifest."""
 
     digest: str
     size_bytes: int
@@ -130,7 +133,7 @@ class Pushed(Message, frozen=True):
 
 
 class JobResult(Message, frozen=True):
-    """The last message of a job that has succeeded."""
+    """The last message of an image job that has succeeded, which lists the images that it worked on."""
 
     #: The ID and the names of each image.
     images: list[tuple[str, tuple[str, ...]]]

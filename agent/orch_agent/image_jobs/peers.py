@@ -37,7 +37,7 @@ class FetchFailed(ImageError):  # noqa: N818
 
 
 class ImagePeers:
-    """A downloader of images from other nodes.
+    """Downloads images from other nodes through a manager, and loads them into this node's image store.
 
     Args:
         node_id: this node's ID.
@@ -66,7 +66,9 @@ class ImagePeers:
         self._permits = asyncio.Semaphore(MAX_FETCHES)
 
     async def fetch(self, reference: str, image_id: str) -> None:
-        """Waits until the image is on this node. The download continues even if the caller is cancelled.
+        """Downloads an image from another node, and waits until it is in this node's store.
+
+        Concurrent callers share one download, which continues even if they are cancelled.
 
         Args:
             reference: the name to give the image.
@@ -87,7 +89,8 @@ class ImagePeers:
             raise FetchFailed(f"{what}: it took more than {FETCH_TIMEOUT_S:g} s; try again") from None
         except grpc.aio.AioRpcError as error:
             refusal = from_status(error.code(), error.details() or "")
-            # The manager's `what` would repeat ours. An error from gRPC itself has no other part.
+            # Prefer the manager's `why`, since its `what` would repeat ours. An error from gRPC itself has only a
+            # `what`.
             explained = ExplainedError(what, refusal.why or refusal.what, refusal.advice)
             raise FetchFailed(str(explained).replace("\n", ": ")) from error
         except (RelayFailed, DiskFull, OSError) as error:

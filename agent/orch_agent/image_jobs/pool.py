@@ -1,4 +1,7 @@
-"""The daemon's side of image jobs: starts their fork server on demand, and exchanges events and archives with them."""
+"""Starts the worker processes that run image jobs, such as pulls and builds, and exchanges data with them.
+
+This is the daemon's side. The workers come from a fork server (`process`), which is started on demand.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +34,19 @@ MAX_ARCHIVE_BYTES = 64 << 30
 
 
 class ImageWorker(HelperChannel):
-    """The daemon's connection to a process that runs one job."""
+    """The daemon's connection to a worker process that runs one image job, such as a pull or a build."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, on_event: StoreEventSink) -> None:
         super().__init__("the image worker", reader, writer)
         self._on_event = on_event
 
     async def run(self, job: ImageJob) -> AsyncIterator[JobOutput]:
-        """Sends a job, and yields its output up to and including the result. Raises as `receive` does."""
+        """Sends an image job to the worker, and yields its progress messages, ending with the `JobResult`.
+
+        Raises:
+            RelayFailed: the job has failed.
+            HelperDied: the worker has exited without a result, or sent an invalid message.
+        """
         self.send(job)
         while True:
             message: JobOutput | ImageEvent = await self.receive(JobOutput | ImageEvent)
@@ -47,12 +55,15 @@ class ImageWorker(HelperChannel):
                 continue
             yield message
             if isinstance(message, JobResult):
-                await self.reader.read(1)  # Wait for its exit: a worker treats a closed socket as a cancellation.
+                # Wait for the worker to exit, because it treats a closed socket as a cancellation.
+                await self.reader.read(1)
                 return
 
 
 class ImageWorkers:
-    """A source of worker processes for image jobs. The fork server and its workers exit when the daemon does.
+    """Provides a new worker process for each image job, from a fork server that it starts on demand.
+
+    The fork server and its workers exit when the daemon does.
 
     Args:
         daemon_dirs: the daemon's state and run directories, which jobs must not see.
@@ -69,7 +80,9 @@ class ImageWorkers:
 
     @asynccontextmanager
     async def worker(self, settings: BuildSettings | None = None) -> AsyncIterator[ImageWorker]:
-        """Yields a worker for one job, and cancels the job if it is still running when the block exits.
+        """Starts a worker process for one image job, and yields the connection to it.
+
+        The job is cancelled if it is still running when the block exits.
 
         Args:
             settings: the node's settings, for build jobs only.
@@ -90,7 +103,11 @@ class ImageWorkers:
                         pass
 
     async def hand_over(self, connection: socket.socket, settings: BuildSettings | None) -> None:
-        """Passes a connection to a new worker. The caller may close its own copy afterwards."""
+        """Forks a new image worker, and passes it the socket on which it serves its job.
+
+        The fork server is started if necessary. With `settings`, the job is a build. The caller may close its own copy
+        of the socket afterwards.
+        """
         message = encode(settings)
         async with self._starting:
             control = self._control
@@ -138,10 +155,12 @@ class ImageWorkers:
 
 
 def append_to_archive(file: IO[bytes], data: bytes) -> None:
-    """Writes part of an archive that a job will read. It blocks.
+    """Appends a chunk to an archive file that an image job will read, after checking the size limit and disk space.
+
+    This function blocks.
 
     Raises:
-        DiskFull: the node would lose its reserve of disk space.
+        DiskFull: the write would use up the node's reserve of disk space.
         RelayFailed: the archive is too large.
     """
     if file.tell() + len(data) > MAX_ARCHIVE_BYTES:
@@ -160,7 +179,7 @@ async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.Stream
     with tempfile.TemporaryDirectory(dir=scratch, prefix="save-") as directory:
         path = f"{directory}/archive"
         os.mkfifo(path, 0o600)
-        # Opened without waiting for the writer.
+        # O_NONBLOCK opens the FIFO without waiting for the writer.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         reader = asyncio.StreamReader(limit=defaults.RELAY_CHUNK_BYTES)
         transport, _ = await asyncio.get_running_loop().connect_read_pipe(

@@ -3,11 +3,11 @@
 The server is single-threaded, imports everything once and forks for each job. A fork takes a few milliseconds, whereas
 a new interpreter takes hundreds. Standard input is a socket over which `ImageWorkers` passes one connection per job:
 
-- For a build, it leads to the client or a relay and uses the protocol in `orch_model.builds.session`.
-- For other jobs, it leads to the daemon and carries the `messages` of `orch_support.helper_protocol`.
+- A build's connection leads to the client or a relay, and uses the protocol in `orch_model.builds.session`.
+- Any other job's connection leads to the daemon, and carries the `messages` of `orch_support.helper_protocol`.
 
-If the peer closes the connection, the worker cleans up its partial results and exits. Each worker confines itself
-(`sandbox`) before it handles a user's data.
+If the peer closes the connection, the worker cleans up its partial results and exits. Each worker enters a `sandbox`
+before it handles a user's data.
 """
 
 from __future__ import annotations
@@ -71,14 +71,17 @@ def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
 
 
 def terminate() -> None:
-    """Terminates this process from any thread: gracefully at first, and forcibly after a timeout."""
+    """Terminates this process from any thread: with SIGTERM first, and forcibly after `CLEANUP_TIMEOUT_S`."""
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(CLEANUP_TIMEOUT_S)
     os._exit(128 + signal.SIGKILL)
 
 
 def _is_refusal(error: BaseException | None) -> bool:
-    """Also looks at the causes, because the builder wraps an error to add the line of the Dockerfile."""
+    """Returns whether an error, or any error in its chain of causes, is a permission error (`NotPermitted`).
+
+    The causes matter because the builder wraps an error to add the line of the Dockerfile.
+    """
     if error is None:
         return False
     return isinstance(error, NotPermitted) or _is_refusal(error.__cause__)
@@ -106,7 +109,7 @@ def _status_code(error: Exception) -> FailureKind:
 
 
 def serve_job(connection: socket.socket, daemon_dirs: Collection[str] = ()) -> None:
-    """Reads a job from the connection, runs it and reports its progress and result."""
+    """Reads one image job from the daemon's connection, runs it in a sandbox, and reports its progress and result."""
 
     def work(job: messages.ImageJob, agent: AgentChannel) -> messages.JobResult:
         root = Path(job.root).resolve()
@@ -154,7 +157,7 @@ def _save(store: ImageStore, work: messages.Save, path: Path) -> list[ImageInfo]
     with outside(lambda: path.open("wb")) as archive:
         writer = ArchiveWriter(store, archive.write, leave_out=work.leave_out, with_origins=work.with_origins)
         saved = list(writer.save(work.references))
-    if not work.with_origins:  # Another node's fetch is not a user's save.
+    if not work.with_origins:  # A fetch by another node is not a user's save, so it produces no event.
         for image in saved:
             store.announce("save", image)
     return saved
@@ -192,7 +195,11 @@ def build(
     is_overloaded: bool = False,
     confine: Callable[[Path, Path], None] = lambda _images, _secrets: None,
 ) -> None:
-    """Runs a build for the connected client. `confine` receives the two directories that the build writes to."""
+    """Runs an image build for the connected client, and reports any failure to the client.
+
+    If `is_overloaded`, the build is refused instead. `confine` is called first to sandbox the process, with the two
+    directories that the build writes to: the image store and a directory for secrets.
+    """
     session = BuildSession(connection)
     session.set_timeout(UPLOAD_TIMEOUT_S)
     try:
@@ -234,7 +241,10 @@ def _environment(settings: messages.BuildSettings) -> build_session.BuildEnviron
 
 
 def _discard_input(connection: socket.socket) -> None:
-    """Reads what a client is still uploading, for a moment. A reset could overtake the reason for a failure."""
+    """Briefly reads and discards what a client is still uploading, after its build has failed.
+
+    Closing the socket with unread data would reset the connection, and the client might miss the error message.
+    """
     deadline_s = time.monotonic() + _LINGER_S
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_WR)
@@ -258,7 +268,7 @@ class _Children:
 
 
 def main() -> None:
-    """Forks a worker for each job until the daemon closes the control socket."""
+    """Runs the fork server: forks a worker for each image job, until the daemon closes the control socket."""
     control = socket.socket(fileno=os.dup(0))
     with Path(os.devnull).open("rb") as null:
         os.dup2(null.fileno(), 0)

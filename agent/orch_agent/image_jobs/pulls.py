@@ -25,7 +25,7 @@ class PullFailed(ImageError):  # noqa: N818
 
 
 class ImagePulls:
-    """The pulls in progress for this node's tasks.
+    """Pulls images from their registries for this node's tasks, sharing duplicate pulls and limiting concurrency.
 
     Args:
         workers: the pool that runs the pulls.
@@ -41,10 +41,10 @@ class ImagePulls:
         self._permits = asyncio.Semaphore(MAX_PULLS)
 
     async def pull(self, reference: str, login: calls.RegistryLogin | None = None, platform: str = "") -> None:
-        """Waits until the image is on this node.
+        """Pulls an image from its registry, and waits until it is in this node's store.
 
-        The pull continues even if the caller is cancelled. `login` overrides the node's own credentials. `platform`
-        selects an image from an index; the default is the best match for this node.
+        Concurrent callers share one pull, which continues even if they are cancelled. `login` overrides the node's own
+        credentials. `platform` selects an image from an index; the default is the best match for this node.
 
         Raises:
             PullFailed: the image could not be pulled.

@@ -1,4 +1,7 @@
-"""Registry credentials assigned to this node. They stay in memory and reach image workers over a socket."""
+"""Chooses among the registry credentials that the leader has assigned to this node.
+
+The credentials stay in memory, and reach image workers over a socket.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,10 @@ from orch_proto import objects_pb2 as objects
 def find_login(
     image: str, stack_id: str, logins: Iterable[objects.Secret], service: str = ""
 ) -> calls.RegistryLogin | None:
-    """Returns the assigned credentials for an image's registry, preferring the stack's to the cluster's.
+    """Returns the credentials with which to pull an image from its registry, or None if none are assigned.
 
-    A service without a stack can have credentials of its own, which are named after it.
+    The stack's credentials take precedence over the cluster's. A service without a stack can have its own credentials,
+    which are named after the service.
     """
     registry = registry_of(image)
     by_owner = {each.stack_id or each.spec.annotations.name: each for each in logins if each.spec.registry == registry}

@@ -1,4 +1,4 @@
-"""The files that an image job or a build can reach (decision 44)."""
+"""Sandboxes an image job or a build in a mount namespace that shows only the files it needs (decision 44)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from orch_kernel import KernelError, private_root
 
 
 def enter(daemon_dirs: Collection[str], images: Path, *scratch: Path) -> None:
-    """Confines this process to the image store and to `scratch` directories, whose paths must be free of links.
+    """Confines this process to a private root in which only the image store and `scratch` directories are writable.
 
-    The rest of `daemon_dirs` stays hidden even if they are below a directory such as /usr.
+    Their paths must not contain symlinks. System files and the Python installation stay readable. The rest of
+    `daemon_dirs` stays hidden, even if they are below a readable directory such as /usr.
 
     Raises:
         ImageError: the node cannot create the mount namespace.

@@ -1,1 +1,1 @@
-"""The node-local part of the control API. The daemon serves it without a manager."""
+"""The part of the control API that orchd serves without a manager, for this node's own objects."""

@@ -1,4 +1,4 @@
-"""Keeps the recent events of this node's objects, so that clients can replay and follow them."""
+"""Keeps the recent events of this node's containers, images and volumes, so that clients can replay and follow them."""
 
 from __future__ import annotations
 
@@ -20,16 +20,20 @@ from orch_support import loggers
 from orch_support.state_files import replacing
 
 log = loggers.get("events")
-#: In the state directory.
+#: The name of the file in the state directory that stores the events.
 EVENTS_FILE: Final = "docker-events"
-#: Lets events accumulate. A crash loses those that are waiting.
+#: The minimum delay before new events are saved, so that they are written in batches. A crash loses the unsaved events.
 _SAVE_DELAY_S: Final = 1.0
-#: Events carry their containers' labels, so a user can make the file large. It is then saved less often.
+#: Limits the rate at which the file is written. Events carry their containers' labels, so a user can make the file
+#: large, and it is then saved less often.
 _SAVE_BYTES_PER_S: Final = 512 * 1024
 
 
 class EventHistory:
-    """Keeps the latest `EVENT_HISTORY` events. A reader that falls further behind misses the oldest."""
+    """A ring buffer of this node's latest Docker events, which is saved to disk and which clients can follow.
+
+    It keeps `EVENT_HISTORY` events. A reader that falls further behind misses the oldest.
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / EVENTS_FILE
@@ -54,7 +58,7 @@ class EventHistory:
         self._added.clear()
 
     async def run(self) -> None:
-        """Saves new events until cancelled. It then ends all streams."""
+        """Saves the events to disk in batches until cancelled, then saves once more and ends all streams."""
         try:
             while True:
                 if self._saved_total == self._total:
@@ -84,7 +88,7 @@ class EventHistory:
             self._saved_total = total
 
     async def read(self, request: ObjectEventsRequest) -> AsyncIterator[ObjectEvent]:
-        """Yields the requested events."""
+        """Yields the stored events since the requested time and then, if the request says `follow`, new events."""
         events = [event for event in self._events if event.time_unix_ns >= request.since_unix_ns]
         while True:
             seen = self._total

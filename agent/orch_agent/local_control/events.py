@@ -33,29 +33,30 @@ class ContainerEventRecorder:
         self._statuses: dict[str, types.TaskStatus] = {}
         #: The latest task of each container. A standalone container has one task per run.
         self._latest_tasks: dict[str, str] = {}
-        #: The networks of each running task, by ID.
+        #: The networks that each running task is connected to, by task ID and then by network ID.
         self._networks: dict[str, Mapping[str, Network]] = {}
         self._started_at_unix_ms = now_unix_ms()
         self._loop = asyncio.get_running_loop()
 
     def image_changed(self, action: str, subject: str, attributes: Mapping[str, str]) -> None:
-        """Records an image's event. Any thread may call it."""
+        """Records an image event, such as a pull or a tag. This method is thread-safe."""
         event = ObjectEvent(kind=types.OBJECT_KIND_IMAGE, action=action, id=subject, attributes=attributes)
         self._loop.call_soon_threadsafe(self.history.add, event)
 
     def volume_changed(self, action: str, name: str, details: Mapping[str, str]) -> None:
-        """Records an event of the `VolumeStore`. Any thread may call it."""
+        """Records a volume event from the `VolumeStore`, such as a creation or a prune. This method is thread-safe."""
         event = ObjectEvent(kind=types.OBJECT_KIND_VOLUME, action=action, id=name, name=name)
         event.stack = details.get(NAMESPACE_LABEL, "")
         event.attributes.update({"driver": "local"} if name else details)  # a prune names no volume
         self._loop.call_soon_threadsafe(self.history.add, event)
 
     def task_changed(self, controller: TaskController, status: types.TaskStatus) -> None:
-        """Records what has happened since the task's previous status."""
+        """Compares a task's new status with its previous one, and records Docker events such as start and die."""
         task = controller.task
         old = self._statuses.get(task.id)
         if old is None:
-            # An adopted container is not new, but it may have exited just now.
+            # A container that was adopted after a restart of the agent is not new, so it gets no start event. It may
+            # have exited since the restart, though.
             exited_now = status.container.finished_at_unix_ms >= self._started_at_unix_ms
             old = types.TaskStatus(container=status.container, health=status.health) if exited_now else status
         self._statuses[task.id] = status
@@ -71,7 +72,10 @@ class ContainerEventRecorder:
         self._notify()
 
     def _record_uses(self, controller: TaskController, old: types.TaskStatus, new: types.TaskStatus) -> None:
-        """Records that a container has begun or ceased to use networks and volumes, for those who may see it."""
+        """Records the network connect and disconnect events, and the volume mount and unmount events, of a container.
+
+        The events carry the task's stack and team, so that they are visible to the users who may see the container.
+        """
         task = controller.task
         has_started = not old.HasField("container")
         if old.state >= types.TASK_STATE_COMPLETE:
@@ -104,7 +108,10 @@ class ContainerEventRecorder:
                 record(types.OBJECT_KIND_VOLUME, "unmount", name, {"driver": "local"})
 
     def task_updated(self, old: Task, new: Task) -> None:
-        """Records that a standalone container has been renamed or updated. Each of its tasks is changed."""
+        """Records a rename or update event if a standalone container's name, resources or restart policy has changed.
+
+        The change arrives for each of the container's tasks, so only the latest task produces an event.
+        """
         if not is_standalone(new) or self._latest_tasks.get(container_key(new), new.id) != new.id:
             return
         if old.service_name != new.service_name:
@@ -113,7 +120,7 @@ class ContainerEventRecorder:
             self.record(new, new.status, "update")
 
     def task_removed(self, task: Task) -> None:
-        """Records that a task has been removed from the node."""
+        """Forgets a task that has left the node, and records a destroy event if it was its container's latest task."""
         status = self._statuses.pop(task.id, task.status)
         if self._latest_tasks.get(container_key(task)) == task.id:
             del self._latest_tasks[container_key(task)]
@@ -123,7 +130,7 @@ class ContainerEventRecorder:
     def record(
         self, task: Task, status: types.TaskStatus, action: str, attributes: Mapping[str, str] | None = None
     ) -> None:
-        """Records one event of a task's container."""
+        """Adds a Docker event with the given action, such as "start", for a task's container to the history."""
         event = container_event(task, status, action)
         event.attributes.update(attributes or {})
         self.history.add(event)
@@ -144,12 +151,12 @@ def _actions(task: Task, old: types.TaskStatus, new: types.TaskStatus) -> Iterat
     requested = task.spec.standalone
     if not old.HasField("container"):
         yield "start"
-        if requested.is_restart and not task.runs.restarts:  # by the user, not by the restart policy
+        if requested.is_restart and not task.runs.restarts:  # The user restarted the container, not the restart policy.
             yield "restart"
     if new.health.state != old.health.state and new.health.state in _HEALTH:
         yield f"health_status: {_HEALTH[new.health.state]}"
     has_died_of_oom = new.container.oom_killed and not old.container.oom_killed
-    # The kill of the main process may already have been reported while the task was running.
+    # The OOM kill of the main process may already have been reported while the task was running.
     if new.oom_kills > old.oom_kills or (has_died_of_oom and not old.oom_kills):
         yield "oom"
     if old.state < types.TASK_STATE_COMPLETE <= new.state:

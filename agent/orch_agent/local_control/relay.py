@@ -1,4 +1,4 @@
-"""Runs a relay call in this process, without going through a manager."""
+"""Serves a streaming call, such as exec or logs, for a local client without relaying it through a manager."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from orch_rpc.errors import OrchError, Unavailable
 
 
 class _LoopbackStream:
-    """An in-memory `Stream`. Each sender waits until its message has been read, which bounds the queues."""
+    """An in-memory `Stream` between a local client's call and the agent's handler, in place of a manager's relay.
+
+    Each sender waits until its message has been read, which keeps the queues short.
+    """
 
     def __init__(self) -> None:
         self._inputs: asyncio.Queue[RelayDown | None] = asyncio.Queue()
@@ -64,7 +67,9 @@ class _LoopbackStream:
 async def relay_locally(
     view: LocalView, call: RelayCall, requests: AsyncIterator[Any] | None = None
 ) -> AsyncGenerator[RelayOutput]:
-    """Runs a call with `requests` as its input and yields its output, ending with the result or error.
+    """Runs a streaming call, such as exec or logs, in this node's agent, and yields its output.
+
+    `requests` is the client's input. The last output is the call's result or error.
 
     Raises:
         Unavailable: the agent stopped during the call.

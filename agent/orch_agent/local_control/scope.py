@@ -1,4 +1,4 @@
-"""Keeps the members of a team to its objects on this node."""
+"""Restricts a team's members to their own team's objects when they use this node's local API."""
 
 from __future__ import annotations
 
@@ -20,23 +20,32 @@ from orch_rpc.method_access import cannot, method_named
 
 
 class DaemonPolicy(ServerPolicy):
-    """The policy of the daemon's socket. `teams` returns the teams that this node knows."""
+    """The authorisation policy for team members who call orchd's local socket.
+
+    `teams` returns the teams that this node knows.
+    """
 
     def __init__(self, teams: Callable[[], TeamsByName]) -> None:
         self._teams = teams
 
     def resolve_team(self, caller: Caller) -> str:
-        """Also accepts a team that this node does not know yet, which owns nothing here."""
+        """Returns the name of the team that a caller's credentials state.
+
+        A team that this node does not know yet is accepted too, since it owns nothing here.
+        """
         team = stated_team(self._teams(), caller.team)
         return team.name if team else caller.team
 
     def check_scope(self, caller: Caller, method: str, request: Any) -> None:
-        """Refuses what only a manager could check."""
+        """Raises PermissionDenied if a team member's request is one that only a manager could authorise."""
         check_local_scope(caller, method, request)
 
 
 def check_local_scope(caller: Caller, method: str, request: Any) -> None:
-    """Implements `ServerPolicy.check_scope` for the daemon.
+    """Checks that orchd can authorise a team member's request without a manager.
+
+    Only read-only node calls, and methods that are open to teams on a worker, are allowed. Image commits are not. This
+    implements `ServerPolicy.check_scope` for the daemon.
 
     Raises:
         PermissionDenied: only a manager could check the request.
@@ -61,7 +70,11 @@ def is_visible(item: Node | Task | Network | Secret | Config) -> bool:
 
 
 def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task], teams: TeamsByName) -> None:
-    """Filters a result, removing the volumes and tasks that the current caller may not read."""
+    """Removes from a node call's result, in place, whatever the current caller's team may not see.
+
+    That is the volumes, task statistics and usage history of other owners, and the per-item disk usage. Nothing is
+    removed for a caller who is not limited to a team.
+    """
     if not (team := current_call().caller.team):
         return
     visible = {task.id: task.service_id for task in tasks if is_visible(task)}
@@ -81,12 +94,18 @@ def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task], teams: Team
 
 
 def has_volume(teams: TeamsByName, team: str, name: str, stack: str) -> bool:
-    """Returns whether a team has a volume's name, and that of the stack in its label. Only managers have its record."""
+    """Returns whether a volume belongs to a team, going by the volume's name and the stack in its label.
+
+    The team must own both names. The node has to rely on names, because only the managers have the volume's record.
+    """
     return name_owner(teams, name) == team == name_owner(teams, stack or name)
 
 
 def is_event_visible(event: ObjectEvent, teams: TeamsByName) -> bool:
-    """Returns whether the current caller may read an event. Every user may list all of a node's images."""
+    """Returns whether the current caller may read an event of this node.
+
+    Image events are visible to everyone, because every user may list all of a node's images.
+    """
     caller = current_call().caller
     if event.kind == OBJECT_KIND_IMAGE or caller.may_see(event.team):
         return True

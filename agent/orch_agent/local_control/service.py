@@ -1,6 +1,6 @@
-"""The daemon's Control service.
+"""orchd's implementation of the Control API, which serves requests about this node without a manager.
 
-It enforces the same access rules as a manager. Unsupported methods return an error that directs the caller to a
+It enforces the same authorisation as a manager. Unsupported methods return an error that directs the caller to a
 manager.
 """
 # ruff: noqa: N802 - gRPC defines the method names
@@ -29,7 +29,8 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, InvalidArgument, Unavailable, from_call_error
 from orch_support.waiting import wait_for_event
 
-#: The other calls need the cluster's state. For example, only a manager knows which volumes services still need.
+#: The kinds of node call that are served without a manager. The other kinds need the cluster's state: for example, only
+#: a manager knows which volumes services still need.
 _NODE_CALLS: Final = READ_ONLY_CALLS | {"image_tag", "image_remove", "image_resolve", "volume_create", "volume_remove"}
 _NODE_RELAYS: Final = frozenset(
     {"registry_check", *(f"image_{verb}" for verb in ("build", "import", "load", "prune", "pull", "push", "save"))}
@@ -39,30 +40,33 @@ _WATCH_POLL_S: Final = 1.0
 
 
 class LocalControlService:
-    """Serves requests about this node. `current_view` returns None while the node is not in a cluster."""
+    """The subset of the Control API that orchd serves without a manager, for this node's own objects.
+
+    `current_view` returns None while the node is not in a cluster.
+    """
 
     def __init__(self, current_view: Callable[[], LocalView | None]) -> None:
         self._current_view = current_view
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Registers the service."""
+        """Registers this service with a gRPC server. Control methods that it lacks tell the caller to use a manager."""
         methods = control.DESCRIPTOR.services_by_name["Control"].methods_by_name
         handlers = SimpleNamespace(**{name: getattr(self, name, _refuse) for name in methods})
         add_ControlServicer_to_server(cast("ControlServicer", handlers), server)
 
     async def Get(self, request: control.GetRequest, _context: Any) -> control.GetResponse:
-        """Returns one object."""
+        """Returns one of this node's tasks or networks, or the node itself, by ID or name."""
         return control.GetResponse(object=public_object(self._view().resolve(request.kind, request.reference)))
 
     async def List(self, request: control.ListRequest, _context: Any) -> control.ListResponse:
-        """Lists all objects of one kind in full, without pagination."""
+        """Lists this node's objects of one kind that match the filters, in full and without pagination."""
         view = self._current_view()
         if view is None:
             return control.ListResponse()
         return control.ListResponse(objects=map(public_object, view.select(request.kind, request.filters)))
 
     async def Watch(self, request: control.WatchRequest, _context: Any) -> AsyncIterator[control.WatchEvent]:
-        """Streams a snapshot and then changes. Changes in quick succession may appear as one."""
+        """Streams a snapshot of this node's objects, and then their changes. Rapid changes may be merged into one."""
         view = self._view()
         kinds = list(request.kinds or LOCAL_KINDS)
 
@@ -88,7 +92,7 @@ class LocalControlService:
         raise Unavailable("the watch was interrupted", "the node's agent has stopped", "start a new watch")
 
     async def CallNodes(self, request: control.CallNodesRequest, _context: Any) -> control.CallNodesResponse:
-        """Handles a short request to this node."""
+        """Runs a unary node call, such as listing images or removing a volume, on this node only."""
         view = self._view(request.node)
         kind = request.call.WhichOneof("call") or ""
         if kind not in _NODE_CALLS:
@@ -109,8 +113,8 @@ class LocalControlService:
     async def ReportRefusal(
         self, request: control.ReportRefusalRequest, _context: Any
     ) -> control.ReportRefusalResponse:
-        """Records a request that the gateway denied. The agent passes it on to the leader."""
-        self._view()  # outside a cluster, the gateway logs it instead
+        """Records for the audit log that the gateway denied a request. The agent forwards the record to the leader."""
+        self._view()  # This raises if the node is not in a cluster. The gateway then logs the refusal instead.
         call = current_call()
         record_refusal(
             call.method, call.caller, AuditAction(request.action, request.object), Denial.reported(request.reason)
@@ -118,7 +122,7 @@ class LocalControlService:
         return control.ReportRefusalResponse()
 
     async def Logs(self, request: control.LogsRequest, _context: Any) -> AsyncIterator[LogLines]:
-        """Streams the logs of tasks."""
+        """Streams the logs of tasks on this node."""
         if request.stack:
             raise needs_manager("show the logs of a stack")
         view = self._view()
@@ -132,7 +136,7 @@ class LocalControlService:
                     yield output.log_lines
 
     async def Exec(self, requests: AsyncIterator[control.ExecRequest], _context: Any) -> AsyncIterator[RelayOutput]:
-        """Runs a command or another call in a task."""
+        """Runs a command, or another container call such as attach or cp, in one of this node's tasks."""
         start: control.ExecStart = await _start_of(requests)
         view = self._view()
         controller = view.controllers.get(view.resolve(OBJECT_KIND_TASK, start.target).id)
@@ -150,7 +154,7 @@ class LocalControlService:
     async def SendToNode(
         self, requests: AsyncIterator[control.SendToNodeRequest], _context: Any
     ) -> AsyncIterator[RelayOutput]:
-        """Runs an image operation on this node."""
+        """Runs a streaming image operation, such as a build, pull or save, on this node."""
         start: control.SendToNodeStart = await _start_of(requests)
         kind = start.call.WhichOneof("call") or ""
         if kind not in _NODE_RELAYS:
@@ -185,7 +189,11 @@ async def _refuse(_request: Any, _context: Any) -> NoReturn:
 
 
 def _check_removal(view: LocalView, call: VolumeRemoveCall) -> None:
-    """A node that is cut off does not know whether its copy has been replaced, and has writes that no other has."""
+    """Refuses to remove a named volume while this node has no session with the leader, by raising `Unavailable`.
+
+    A node that is cut off cannot tell whether its copy of the volume has been replaced, and contains writes that no
+    other copy has.
+    """
     if not view.has_leader() and not creator_key(call.name):
         raise Unavailable(
             f"cannot remove the volume {call.name}",

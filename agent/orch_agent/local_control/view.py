@@ -1,4 +1,7 @@
-"""Finds this node's tasks, their networks and the node itself for the current caller."""
+"""Looks up this node's tasks, their networks and the node itself for the local control API.
+
+Only the objects that the current caller may see are returned.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def needs_manager(what: str) -> Unavailable:
 
 @dataclass(slots=True)
 class LocalView:
-    """The parts of a running agent that the local control API uses."""
+    """The local control API's view of the running agent, in which it looks up this node's tasks and networks."""
 
     #: The latest Node object from the leader. Until one arrives, only the ID and description are set.
     node: Node
@@ -57,7 +60,7 @@ class LocalView:
     has_leader: Callable[[], bool]
 
     def select(self, kind: types.ObjectKind.ValueType, filters: Sequence[Filter]) -> list[LocalObject]:
-        """Returns the visible objects that match the filters, oldest first.
+        """Returns this node's objects of one kind that match the filters and that the caller may see, oldest first.
 
         Raises:
             Unavailable: this object kind or one of the filters requires a manager.
@@ -69,7 +72,9 @@ class LocalView:
         return sorted(items, key=lambda item: (item.meta.created_at_unix_ms, item.id))
 
     def resolve(self, kind: types.ObjectKind.ValueType, reference: str) -> LocalObject:
-        """Returns a visible object by ID, name or ID prefix. A slot name resolves to the slot's current task.
+        """Finds an object on this node by ID, name or ID prefix, among those that the caller may see.
+
+        A slot name resolves to the slot's current task.
 
         Raises:
             NotFound: the object is not on this node, or belongs to another owner.
@@ -119,7 +124,10 @@ class LocalView:
 
 
 def public_object(item: LocalObject) -> Object:
-    """Returns a copy of an object with volume passwords removed."""
+    """Returns a copy of an object, wrapped in an `Object` message, that is safe to show to the current caller.
+
+    Volume passwords are redacted, as are the names of other teams' consumers in a node's resource pressure.
+    """
     wrapper = Object()
     getattr(wrapper, type(item).__name__.lower()).CopyFrom(item)
     for mount in wrapper.task.spec.container.mounts:

@@ -47,7 +47,7 @@ def create_relay(
     record_event: Callable[[str, str, Mapping[str, str]], None],
     record_file_event: Callable[[objects.Task, str], None],
 ) -> RelayServer:
-    """Returns the server for streams: logs, images, builds, volumes, backups and containers."""
+    """Creates the node's server for streaming calls: logs, images, builds, volumes, backups and containers."""
     controllers = worker.controllers
     file_calls = FileCalls(worker, context, record_file_event)
     freezer = TaskFreezer(runtime_socket, worker, context.freezes, stores.in_use.named_volumes)
@@ -83,7 +83,7 @@ def create_call_handler(
     node: Callable[[], NodeFacts],
     assigned: Callable[[], AssignedObjects],
 ) -> NodeCallHandler:
-    """Returns the handler for calls that have a single response."""
+    """Creates the node's handler for unary calls, such as listing images and volumes or reading statistics."""
     return NodeCallHandler(
         images=ImageCalls(
             node=node, store=stores.images, in_use=stores.in_use, pulls=image_jobs.pulls, peers=image_jobs.peers

@@ -1,4 +1,4 @@
-"""Creates the components that fill and clean the node's image store."""
+"""Creates the components that add images to the node's image store and remove unused ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from orch_model.builds.session import SOCKET_NAME
 
 
 class ImageJobs:
-    """Pulls, transfers between nodes, builds and garbage collection.
+    """Groups the agent's components for image pulls, transfers between nodes, builds and garbage collection.
 
     Args:
         membership: the node's cluster membership.

@@ -1,4 +1,4 @@
-"""Creates the components that work with the network process."""
+"""Creates the agent's networking components, which configure and monitor the node's network process."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from orch_network.host.features import can_encrypt
 
 
 class NodeNetwork:
-    """The node's networks, its proxy and its data path to other nodes.
+    """Groups the agent's components for networks, the ingress proxy (HAProxy) and the data path to other nodes.
 
     Args:
         membership: the node's cluster membership.
         options: the daemon's options.
         link: the connection to the network process.
-        in_use: knows the tasks that need their network.
+        in_use: lists the tasks that are attached to networks.
         assigned: returns the node's assignments.
     """
 
@@ -84,12 +84,19 @@ class NodeNetwork:
         )
 
     async def connected(self) -> None:
-        """Sends the desired state after each connection to the network process. Raises `LinkLost`."""
+        """Sends the node's desired network state to the network process. Called each time the agent connects to it.
+
+        Raises:
+            LinkLost: the connection was lost again.
+        """
         await self.sync.set_forwarding(self._forwarding)
         await self.sync.connected()
 
     async def _data_path_key(self) -> bytes:
-        """Returns the node's public key, or the last known key if the network process does not respond."""
+        """Fetches the node's public key for encrypted networks from the network process.
+
+        Returns the last known key if the process does not respond.
+        """
         with suppress(LinkLost, LinkRefused):
             response = await self.link.call(protocol.OP_KEY, timeout_s=5.0)
             return bytes.fromhex(response["key"])

@@ -1,4 +1,4 @@
-"""Opens what the agent keeps on the node's disks."""
+"""Opens the agent's on-disk stores, such as those for images, volumes and logs."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from orch_model.templates.placeholders import NodeFacts
 
 
 class NodeStores:
-    """The node's images, volumes, container files, task records and logs.
+    """Groups the agent's on-disk stores: images, volumes, container files, task records and logs.
 
     Args:
         membership: the node's cluster membership.
         options: the daemon's options.
-        node: returns the node as the cluster knows it.
+        node: returns this node's details as the cluster has recorded them.
         worker: returns the worker, which is created later.
     """
 

@@ -42,7 +42,10 @@ def create_task_context(
     worker: Callable[[], Worker],
     report: Callable[[str, TaskStatus], None],
 ) -> tuple[TaskContext, NodeLeases]:
-    """Returns what the task controllers share, and the node's leases. The worker is created later."""
+    """Creates the `TaskContext`, the components that all task controllers share, and the node's volume leases.
+
+    `worker` is a function because the worker is created later, from this context.
+    """
     images = TaskImages(stores.images, stores.containers, assigned, image_jobs.pulls.pull, image_jobs.peers.fetch)
     daemon_dirs = (str(options.state_dir), str(options.run_dir), str(stores.volumes.pool.path))
     policy = TaskPolicy(node, stores.records, options.deny, daemon_dirs, options.userns)
