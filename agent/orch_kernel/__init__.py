@@ -1,4 +1,8 @@
-"""What the runtime and the network share: system calls, an epoll loop, the descriptor store and packet sockets."""
+"""Low-level Linux helpers that the container runtime and the network process share.
+
+The package has system call wrappers, an epoll loop, the client of the descriptor store (which keeps file descriptors
+open while a process restarts) and a JSON protocol for Unix sockets.
+"""
 
 import os
 

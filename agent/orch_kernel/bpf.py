@@ -33,7 +33,7 @@ def _call(command: int, name: str, attributes: bytes) -> tuple[int, bytes]:
 def _load(program: bytes) -> int:
     code = create_string_buffer(program, len(program))
     licence = create_string_buffer(b"Apache-2.0", 16)
-    # The zeros turn off the verifier's log, and leave the kernel version and the flags unset.
+    # The zeros turn off the BPF verifier's log, and leave the kernel version and the flags unset.
     attributes = struct.pack(
         "=IIQQIIQII", _TYPE_CGROUP_DEVICE, len(program) // 8, addressof(code), addressof(licence),
         0, 0, 0, 0, 0,
@@ -46,12 +46,13 @@ def _attached(group_fd: int) -> list[int]:
     ids = create_string_buffer(b"", 4 * _MAX_PROCESSES)
     attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, addressof(ids), _MAX_PROCESSES, 0)
     _, response = _call(_PROG_QUERY, "query device rules", attributes)
-    count = struct.unpack_from("=I", response, 24)[0]  # the kernel overwrites _MAX_PROCESSES
+    # The kernel has replaced _MAX_PROCESSES with the number of programs.
+    count = struct.unpack_from("=I", response, 24)[0]
     return list(struct.unpack_from(f"={count}I", ids.raw))
 
 
 def replace_device_program(directory: str, program: bytes) -> None:
-    """Replaces the device filter of a cgroup v2 directory.
+    """Loads a BPF program as the device filter of a cgroup v2 directory, and detaches the previous filters.
 
     Raises:
         KernelError: The kernel rejected the program.

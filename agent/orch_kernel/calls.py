@@ -37,14 +37,17 @@ def raise_errno(call: str, path: str | bytes = "") -> None:
 def function(
     name: str, *argument_types: type[object], result: type[object] = c_int, may_block: bool = False
 ) -> ctypes._NamedFuncPointer:
-    """Returns the libc function `name` with the given prototype. With `may_block`, other threads run during a call."""
+    """Returns a ctypes wrapper for the libc function `name`, with the given argument and result types.
+
+    The wrapper holds the GIL during a call. With `may_block`, it releases the GIL so that other threads can run.
+    """
     library = ctypes.CDLL(None, use_errno=True) if may_block else _libc
-    found = library[name]  # a new object, unlike an attribute
+    found = library[name]  # Indexing returns a new object, whereas attribute access would return a shared one.
     found.argtypes = list(argument_types)  # type: ignore[arg-type]
     found.restype = result
     return found
 
 
 def syscall(*argument_types: type[object]) -> ctypes._NamedFuncPointer:
-    """Returns a new `syscall(2)` prototype that takes a number and arguments of the given types."""
+    """Returns a ctypes wrapper for libc's `syscall` that takes a system call number and arguments of these types."""
     return function("syscall", c_long, *argument_types, result=c_long)

@@ -18,7 +18,7 @@ _MFD_CLOEXEC = 1
 
 
 def pidfd_open(pid: int) -> int:
-    """Returns a close-on-exec descriptor that refers to a process.
+    """Opens a close-on-exec pidfd: a file descriptor that refers to a process, even if its PID is reused.
 
     Raises:
         ProcessLookupError: The process does not exist.
@@ -29,7 +29,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Sends a signal to the process that a descriptor refers to.
+    """Sends the signal `number` to the process that a pidfd refers to.
 
     Raises:
         ProcessLookupError: The process has been reaped.
@@ -41,7 +41,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 
 
 def pidfd_getfd(pidfd: int, number: int) -> int:
-    """Returns a close-on-exec copy of a descriptor of another process."""
+    """Duplicates the file descriptor `number` of another process into this process, with close-on-exec set."""
     return _checked(syscall(c_int, c_int, c_uint)(SYS_PIDFD_GETFD, pidfd, number, 0))
 
 

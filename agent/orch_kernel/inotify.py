@@ -13,7 +13,7 @@ IN_MOVED_TO = 0x80
 IN_CREATE = 0x100
 IN_DELETE = 0x200
 IN_ONESHOT = 0x80000000
-#: The watch of the event that says that events were lost.
+#: The watch descriptor that the kernel reports when its event queue has overflowed and events were lost.
 OVERFLOW = -1
 _EVENT = struct.Struct("iIII")
 _init = function("inotify_init1", c_int)
@@ -21,7 +21,7 @@ _add_watch = function("inotify_add_watch", c_int, c_char_p, c_uint)
 
 
 def create() -> int:
-    """Returns the non-blocking descriptor of a new instance."""
+    """Creates an inotify instance and returns its non-blocking file descriptor."""
     fd = _init(os.O_CLOEXEC | os.O_NONBLOCK)
     if fd < 0:
         raise_errno("create", "an inotify instance")
@@ -29,7 +29,10 @@ def create() -> int:
 
 
 def add_watch(fd: int, path: str, mask: int) -> int:
-    """Returns the number of the path's watch, which may have existed before."""
+    """Watches `path` for the events in `mask`, and returns the watch descriptor.
+
+    If the inotify instance `fd` already watches the path, the existing watch descriptor is returned.
+    """
     watch = _add_watch(fd, os.fsencode(path), mask)
     if watch < 0:
         raise_errno("watch", path)
@@ -37,7 +40,10 @@ def add_watch(fd: int, path: str, mask: int) -> int:
 
 
 def read_watches(fd: int) -> set[int]:
-    """Reads events from a readable descriptor, and returns their watches."""
+    """Reads pending events from an inotify instance, and returns the watch descriptors that had an event.
+
+    Call this only when `fd` is readable.
+    """
     data = os.read(fd, 65536)
     watches = set()
     position = 0
@@ -49,7 +55,7 @@ def read_watches(fd: int) -> set[int]:
 
 
 def watch_directory(path: str) -> int:
-    """Returns a new descriptor that becomes readable when a file is moved into or deleted from a directory."""
+    """Returns a new inotify descriptor that becomes readable when a file is moved into or deleted from `path`."""
     fd = create()
     add_watch(fd, path, IN_MOVED_TO | IN_DELETE)
     return fd

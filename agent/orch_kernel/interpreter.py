@@ -1,12 +1,13 @@
-"""The command line that starts one of orch's modules in a new interpreter."""
+"""Builds the command line that runs one of orch's modules in a new Python interpreter."""
 
 import sys
 
 
 def python_module(module: str, *arguments: str) -> list[str]:
-    """Returns the command that runs a module of this installation.
+    """Returns the command line that runs `python -m module` with this interpreter and this installation of orch.
 
-    Neither the current directory (-P) nor PYTHONPATH (-E) can change what runs. Isolated mode (-I) would also hide the
-    user's site directory, where `pip install --user` puts orch. It is hidden (-s) if this process hides it.
+    The flags ensure that neither the current directory (-P) nor PYTHONPATH (-E) can change which code runs. Isolated
+    mode (-I) is not used, because it would also hide the user's site directory, where `pip install --user` puts orch.
+    That directory is hidden (-s) only if it is hidden from this process too.
     """
     return [sys.executable, "-EPs" if sys.flags.no_user_site else "-EP", "-m", module, *arguments]

@@ -31,12 +31,13 @@ class Timer:
 
 
 class Loop:
-    """An event loop that runs one callback at a time and passes their exceptions to `on_error`."""
+    """A single-threaded epoll event loop. Exceptions from callbacks go to `on_error`, and the loop continues."""
 
     def __init__(self, on_error: Callable[[Exception], None]) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
-        #: The descriptors that were forgotten in this iteration. A new one may have their number already.
+        #: The descriptors that were passed to `forget` in this iteration. Their pending events are skipped, because a
+        #: new descriptor may already have reused the number.
         self._forgotten: set[int] = set()
         #: A heap of (deadline, order of creation, timer). A cancelled timer stays until it reaches the top.
         self._timers: list[tuple[float, int, Timer]] = []
@@ -53,7 +54,7 @@ class Loop:
         self.failures = 0
 
     def watch(self, fd: int, handler: Callable[[int], None], events: int = READ) -> None:
-        """Calls `handler(events)` whenever `fd` is ready."""
+        """Calls `handler` with the epoll event mask whenever the file descriptor `fd` is ready for `events`."""
         self._handlers[fd] = handler
         self._epoll.register(fd, events)
 
@@ -74,11 +75,11 @@ class Loop:
         return timer
 
     def soon(self, action: Callable[[], None]) -> None:
-        """Calls `action` at the end of this iteration, so that it does not delay a response."""
+        """Schedules `action` for the end of this loop iteration, so that it does not delay a response to a client."""
         self._soon.append(action)
 
     def when_idle(self, step: Callable[[], bool]) -> None:
-        """Calls `step` in iterations without events until it returns False."""
+        """Schedules background work: `step` is called whenever the loop has no events, until it returns False."""
         if step not in self._idle:
             self._idle.append(step)
 
@@ -104,7 +105,7 @@ class Loop:
                 except Exception as failure:
                     self._report(failure)
         has_run_timer = self._run_due_timers()
-        for _ in range(len(self._soon)):  # what these callbacks add waits for the next iteration
+        for _ in range(len(self._soon)):  # Callbacks that are added during this loop wait for the next iteration.
             self._guarded(self._soon.popleft())
         if not events and self._idle:
             step = self._idle.popleft()
@@ -118,7 +119,7 @@ class Loop:
             self._quiet_work_pending = bool(self._guarded(self.on_quiet))
 
     def _run_due_timers(self) -> bool:
-        """Returns whether any timer has run."""
+        """Runs the callbacks of all timers that are due, and returns whether there were any."""
         has_run = False
         now = time.monotonic()
         while self._timers and self._timers[0][0] <= now:

@@ -63,7 +63,8 @@ RESOLVE_NO_MAGICLINKS = 2
 RESOLVE_NO_SYMLINKS = 4
 RESOLVE_IN_ROOT = 0x10
 
-#: Any rename on the host makes a concurrent lookup of `..` fail, and a container can rename without end.
+#: How often to try openat2 before giving up. Any rename on the host makes a concurrent lookup of `..` fail with EAGAIN,
+#: and a container can rename files indefinitely.
 _LOOKUP_ATTEMPTS = 256
 _MAX_SYMLINKS = 40  # path_resolution(7)
 
@@ -121,9 +122,10 @@ def open_in_root(root_fd: int, path: str, flags: int, *, resolve: int = 0) -> in
 
 
 def open_target(root_fd: int, path: str, *, directory: bool, no_symlinks: bool = False) -> int:
-    """Opens a mount target under `root_fd` with O_PATH, creating it and its parents if necessary.
+    """Opens a mount point under `root_fd` with O_PATH, creating it and its parents if necessary.
 
-    Symlinks resolve as if `root_fd` were `/`. The target of a dangling symlink is created.
+    A missing mount point is created as a directory if `directory` is set, and otherwise as an empty file. Symlinks
+    resolve as if `root_fd` were `/`. The target of a dangling symlink is created.
 
     Raises:
         KernelError: The path cannot be resolved or created, or it contains a symlink and `no_symlinks` is set.
@@ -148,13 +150,14 @@ def _ensure_directory(name: str, dir_fd: int) -> None:
     try:
         os.mkdir(name, 0o755, dir_fd=dir_fd)
     except FileExistsError:
-        return  # another task created it at the same time
+        return  # Another task created the directory at the same time.
 
 
 def _create_target(root_fd: int, path: str, *, directory: bool, max_symlinks: int) -> int:
-    """Creates a path under `root_fd` one component at a time, using descriptors to resist concurrent renames.
+    """Creates a path under `root_fd` one component at a time, and returns an O_PATH descriptor for it.
 
-    Parent directories stay open, so `..` returns to them and never goes above the root.
+    Each step uses the descriptor of its parent directory, so concurrent renames cannot redirect it. Parent directories
+    stay open, so `..` returns to them and never goes above the root.
     """
     opened = [os.dup(root_fd)]
     names = _names(path)
@@ -197,7 +200,10 @@ def is_directory(fd: int) -> bool:
 
 
 def open_tree(dir_fd: int, path: str, flags: int) -> int:
-    """Opens a mount, or a detached copy of it if OPEN_TREE_CLONE is set."""
+    """Opens the mount at `path` with the new mount API, and returns its file descriptor.
+
+    With OPEN_TREE_CLONE, the result is a detached mount: a bind mount that is not yet attached anywhere.
+    """
     fd = int(_open_tree(SYS_OPEN_TREE, dir_fd, os.fsencode(path), flags | OPEN_TREE_CLOEXEC))
     if fd < 0:
         raise_errno("open_tree", path)
@@ -205,7 +211,7 @@ def open_tree(dir_fd: int, path: str, flags: int) -> int:
 
 
 def move_mount_fd(source_fd: int, target_fd: int, name: str = "") -> None:
-    """Attaches the detached tree `source_fd` at `target_fd`. `name` is used in error messages."""
+    """Attaches the detached mount `source_fd` at the mount point `target_fd`. `name` is used in error messages."""
     flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH
     if _move_mount(SYS_MOVE_MOUNT, source_fd, b"", target_fd, b"", flags) < 0:
         raise_errno("move_mount", name)
@@ -275,7 +281,7 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
 
 
 def filesystem_magic(path: str) -> int:
-    """Returns the `f_type` of the file system at a path."""
+    """Returns the magic number that identifies the type of the file system at `path` (`f_type` in statfs(2))."""
     buffer = create_string_buffer(b"", 256)
     if _statfs(os.fsencode(path), addressof(buffer)) < 0:
         raise_errno("statfs", path)

@@ -1,4 +1,4 @@
-"""Gives a process a root directory that holds only chosen paths, so that a wrong path cannot reach the node's files.
+"""Sandboxes a process in a root directory with only chosen paths, so that it cannot reach the node's other files.
 
 A mount namespace belongs to a thread. One thread stays in the node's namespace and runs the functions that are passed
 to `outside`. The new root has no /proc, whose links would lead back to the node's files.
@@ -17,14 +17,19 @@ from orch_kernel.process import CLONE_NEWNS, unshare
 
 _Result = TypeVar("_Result")
 _READ_ONLY: Final = mounts.MOUNT_ATTR_RDONLY | mounts.MOUNT_ATTR_NOSUID
-#: A layer can hold programs and device nodes of a user's choice.
+#: The mount attributes of writable directories. An image layer can contain any executables and device nodes that a user
+#: has put there, so neither may be usable.
 _DATA_ONLY: Final = mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC
 _TEMPORARY: Final = Path("/tmp")  # noqa: S108 -- a private tmpfs
 _outside: list[ThreadPoolExecutor] = []
 
 
 def outside(function: Callable[[], _Result]) -> _Result:
-    """Calls a function that needs the node's files. It must not use a path that a user chose, nor call `outside`."""
+    """Runs `function` outside the private root, where the node's files are visible, and returns its result.
+
+    The function runs in the one thread that stayed in the node's mount namespace, or directly if the process has no
+    private root. It must not use a path that a user chose, nor call `outside` itself.
+    """
     return _outside[0].submit(function).result() if _outside else function()
 
 
@@ -36,24 +41,28 @@ def enter(
     sources: Mapping[Path, Path] = {},
     files: Mapping[Path, bytes] = {},
 ) -> None:
-    """Moves this thread, and the threads and processes that it starts later, into a new root with an empty /tmp.
+    """Moves this thread into a private root directory that contains only the given paths and an empty /tmp.
+
+    The threads and processes that it starts later are confined too.
 
     Args:
-        writable: the directories that can be changed.
-        readable: the directories, files and devices that can be read. Missing ones are skipped.
-        hidden: directories that appear empty even if a readable one contains them.
-        sources: for a writable or readable directory, the node's directory that appears in its place.
-        files: the content of further files that can be read.
+        writable: The directories that can be changed.
+        readable: The directories, files and devices that can be read. Missing ones are skipped.
+        hidden: Directories that appear empty even if a readable directory contains them.
+        sources: Maps a writable or readable path to the node's directory that is mounted there, if that has another
+            path.
+        files: Additional read-only files to create, as their content by path.
 
     Raises:
-        KernelError, OSError: the root cannot be created. The process must then exit.
+        KernelError, OSError: The root cannot be created. The process must then exit.
     """
     pool = ThreadPoolExecutor(1, thread_name_prefix="outside")
-    pool.submit(int).result()  # starts the thread
+    pool.submit(int).result()  # Start the thread now, so that it stays in the node's mount namespace.
     _outside.append(pool)
     unshare(CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
-    # Files are copied, because the node replaces some of them, and nothing can be mounted on a deleted file.
+    # Files are copied instead of bind-mounted, because the node replaces some of them, and nothing can be mounted on a
+    # deleted file.
     origin = {path: sources.get(path, path) for path in (*readable, *writable)}
     copies = {path: origin[path].read_bytes() for path in readable if origin[path].is_file()} | dict(files)
     shown = {
@@ -61,18 +70,18 @@ def enter(
     }
     changeable = {_TEMPORARY: _tmpfs()} | {path: _clone(origin[path], _DATA_ONLY) for path in writable}
     root = _tmpfs()
-    _attach(root, Path("/proc"))  # any directory will do
+    _attach(root, Path("/proc"))  # The new root must be attached somewhere, and any directory will do.
     os.fchdir(root)
     mounts.pivot_root_here()
     sealed = [root]
-    for path in sorted({*copies, *shown, *changeable, *hidden}):  # parents first
+    for path in sorted({*copies, *shown, *changeable, *hidden}):  # Sorting puts parents before their children.
         if path in changeable:
             _attach(changeable[path], path)
         elif path in hidden:
             if path.exists():
                 sealed.append(_tmpfs())
                 _attach(sealed[-1], path)
-        elif not os.path.lexists(path):  # otherwise a readable directory contains it
+        elif not os.path.lexists(path):  # A path that already exists is part of a readable directory.
             path.parent.mkdir(parents=True, exist_ok=True)
             if path in copies:
                 path.write_bytes(copies[path])

@@ -50,7 +50,8 @@ _capget = function("capget", c_void_p, c_void_p)
 _setfsuid = function("setfsuid", c_uint)
 _setfsgid = function("setfsgid", c_uint)
 _fallocate = function("fallocate", c_int, c_int, c_long, c_long)
-_tee = function("tee", c_int, c_int, c_size_t, c_uint, result=c_long, may_block=True)  # it waits for the locks
+# tee(2) can block on the locks of the pipes.
+_tee = function("tee", c_int, c_int, c_size_t, c_uint, result=c_long, may_block=True)
 
 _CAP_VERSION_3 = 0x20080522
 SPLICE_F_NONBLOCK = 2
@@ -92,7 +93,7 @@ def setns(fd: int, flags: int, what: str = "") -> None:
 
 
 def unshare(flags: int) -> None:
-    """Moves the calling thread into new namespaces of the given types."""
+    """Moves the calling thread into new namespaces of the types in `flags` (unshare(2))."""
     if _unshare(flags) < 0:
         raise_errno("unshare", hex(flags))
 
@@ -110,7 +111,7 @@ def close_range(first: int, last: int = FD_MAX, flags: int = 0) -> None:
 
 
 def tee(source: int, target: int, length: int) -> int:
-    """Copies data between pipes without consuming it.
+    """Copies up to `length` bytes from the pipe `source` to the pipe `target`, without consuming them.
 
     Returns:
         The number of bytes copied, 0 at end of file, or -1 if the call would block.
@@ -169,14 +170,19 @@ def effective_capabilities() -> int:
 
 
 def keep_only_capabilities(mask: int) -> None:
-    """Gives up all other capabilities, also for programs that root executes. It needs no CAP_SETPCAP."""
+    """Drops all capabilities of this process except those in `mask`.
+
+    It also sets no_new_privs, so that root does not regain them by executing a program. This needs no CAP_SETPCAP.
+    """
     kept = mask & effective_capabilities()
     set_capabilities(kept, kept, 0)
     prctl(PR_SET_NO_NEW_PRIVS, 1)
 
 
 def create_files_as(owner: int) -> None:
-    """Makes `owner` the user and group of new files, preserving the effective capabilities (setfsuid(2)).
+    """Makes the files that this process creates belong to the UID and GID `owner` (setfsuid(2)).
+
+    The process keeps its effective capabilities.
 
     Raises:
         KernelError: CAP_SETUID or CAP_SETGID is missing.
@@ -184,7 +190,8 @@ def create_files_as(owner: int) -> None:
     held = effective_capabilities()
     for call in (_setfsgid, _setfsuid):
         call(owner)
-        if call(owner) & 0xFFFFFFFF != owner:  # it returns the previous id and never an error
+        # The call never reports an error. It returns the previous ID, so a second call shows whether the first worked.
+        if call(owner) & 0xFFFFFFFF != owner:
             raise KernelError("setfsuid", errno.EPERM, f"{owner} (needs CAP_SETUID and CAP_SETGID)")
     set_capabilities(held, held, 0)
 
@@ -198,9 +205,10 @@ def set_ambient(mask: int) -> None:
 
 
 def exit_status_of_pidfd(pidfd: int) -> int | None:
-    """Returns the wait status of a process that another process reaped, or None if it is unavailable.
+    """Returns the wait status of a process that another process has reaped, or None if it is unavailable.
 
-    Requires Linux 6.15 and a pidfd that was opened before the process was reaped.
+    The status is read from the pidfd. This requires Linux 6.15 and a pidfd that was opened before the process was
+    reaped.
     """
     buffer = bytearray(struct.pack("=Q", PIDFD_INFO_EXIT) + bytes(_PIDFD_INFO_SIZE - 8))
     try:
@@ -213,7 +221,10 @@ def exit_status_of_pidfd(pidfd: int) -> int | None:
 
 
 def stat_fields(pid: int | str) -> list[bytes]:
-    """Returns the fields of /proc/PID/stat from the third on (proc_pid_stat(5)), or none if the process is gone."""
+    """Returns the fields of /proc/PID/stat, or an empty list if the process is gone.
+
+    The PID and the name are left out, so index 0 is field 3 of proc_pid_stat(5).
+    """
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             # The second field is the program's name in parentheses, and may itself hold any character.
@@ -223,6 +234,6 @@ def stat_fields(pid: int | str) -> list[bytes]:
 
 
 def boot_id() -> str:
-    """Returns the random ID that the kernel has until the next reboot."""
+    """Returns the kernel's boot ID, a random value that changes with every reboot."""
     with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
         return file.read().strip()

@@ -1,8 +1,9 @@
-"""Opens the files that a container can create or replace.
+"""Safely opens files that a container can create or replace.
 
-A plain open(2) waits for the other end of a FIFO, waits 45 s for the holder of a lease, and runs the driver of a device
-that the container itself may not use. These functions check the type through an O_PATH descriptor, which does none of
-that, and then open the file without blocking. They raise OSError, with the reason in `strerror`.
+A plain open(2) blocks until a FIFO has a peer, blocks for 45 s if another process holds a lease on the file (fcntl(2)),
+and invokes the driver of a device that the container itself may not use. These functions check the file's type through
+an O_PATH descriptor, which has none of those effects, and then open the file without blocking. They raise OSError, with
+the reason in `strerror`.
 """
 
 from __future__ import annotations
@@ -20,34 +21,47 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _FLAGS = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-# The first attempt asks the holder to give up its lease. A file server does that at once.
+# Opening a file on which a process holds a lease is retried briefly. The first attempt asks the holder to give up its
+# lease, which a file server does at once.
 _LEASE_ATTEMPTS = 10
 _LEASE_PAUSE_S = 0.02
 
 
 def reopen(found: int, name: str, flags: int = os.O_RDONLY) -> int:
-    """Opens the regular file behind an O_PATH descriptor. `name` is for errors. It needs the host's /proc."""
+    """Opens the file behind the O_PATH descriptor `found` for I/O, and raises OSError unless it is a regular file.
+
+    `name` is used in error messages. The host's /proc must be mounted.
+    """
     _require_regular(found, name)
     return _despite_lease(lambda: os.open(f"/proc/self/fd/{found}", flags | _FLAGS), name)
 
 
 def open_confined(root: int, path: str, *, resolve: int = 0) -> int:
-    """Opens a regular file inside `root` for reading, in a process that does not have the host's /proc.
+    """Opens a regular file under the directory `root` for reading, without using the host's /proc.
 
-    It looks the path up twice, so a device that is swapped in between is opened before it is refused. Where a
-    container can do that, device rules or `nodev` mounts must confine the caller. `resolve` is for `open_in_root`.
+    The path cannot escape from `root`, and other file types raise OSError. `resolve` holds additional RESOLVE_* flags
+    for `open_in_root`.
+
+    The path is looked up twice, which leaves a TOCTOU race: a device that is swapped in between the lookups is opened
+    before it is refused. Where a container can do that, device rules or `nodev` mounts must confine the caller.
     """
     os.close(_open_regular(root, path, os.O_PATH, resolve))
     return reopen_confined(root, path, resolve=resolve)
 
 
 def reopen_confined(root: int, path: str, *, resolve: int = 0) -> int:
-    """The second lookup of `open_confined`, for a caller that has just found a regular file there with O_PATH."""
+    """Opens a file under the directory `root` for reading, after the caller has checked that it is a regular file.
+
+    This is the second lookup of `open_confined`, for a caller that has just done the first with O_PATH.
+    """
     return _despite_lease(lambda: _open_regular(root, path, os.O_RDONLY | _FLAGS, resolve), path)
 
 
 def read_from_container(pid: int, path: str, max_bytes: int, *, resolve: int = 0) -> bytes:
-    """Returns the start of a regular file inside the root of a process. `resolve` is for `open_in_root`."""
+    """Returns up to `max_bytes` from the start of a regular file in the root file system of the process `pid`.
+
+    The path cannot escape from that root. `resolve` holds additional RESOLVE_* flags for `open_in_root`.
+    """
     root = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC)
     try:
         found = _open_regular(root, path, os.O_PATH, resolve)
@@ -55,7 +69,8 @@ def read_from_container(pid: int, path: str, max_bytes: int, *, resolve: int = 0
         os.close(root)
     try:
         with open(reopen(found, path), "rb", buffering=0) as file:
-            # A link may lead into procfs, which shows the caller more than the container. Its files have no size.
+            # A symlink may lead into procfs, which would show the caller more than the container may see. Files in
+            # procfs have a size of 0, so nothing is read from them.
             return file.read(min(os.fstat(found).st_size, max_bytes)) or b""
     finally:
         os.close(found)

@@ -9,7 +9,7 @@ _cached: list[bool] = []
 
 
 def in_user_namespace() -> bool:
-    """Returns whether this process is outside the initial user namespace.
+    """Returns whether this process runs in a user namespace other than the host's initial one.
 
     If so, it cannot create device nodes, and overlayfs needs the `userxattr` option.
     """
@@ -18,12 +18,15 @@ def in_user_namespace() -> bool:
             with open("/proc/self/uid_map", encoding="ascii") as file:
                 _cached.append(file.read().split() != _WHOLE_RANGE)
         except FileNotFoundError:
-            _cached.append(False)  # a kernel without user namespaces
+            _cached.append(False)  # The kernel was built without user namespaces.
     return _cached[0]
 
 
 def highest_group() -> int:
-    """Returns the highest mapped group ID. The kernel rejects unmapped IDs in sysctls."""
+    """Returns the highest group ID that is mapped in this process's user namespace.
+
+    The kernel rejects unmapped IDs in sysctls such as net.ipv4.ping_group_range.
+    """
     try:
         with open("/proc/self/gid_map", encoding="ascii") as file:
             ranges = [[int(number) for number in line.split()] for line in file]

@@ -13,9 +13,10 @@ from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult
 
 
 class RuntimeClient(PacketClient):
-    """A connection to the supervisor. It is not thread-safe.
+    """A blocking client that starts, inspects and stops containers through the supervisor's Unix socket.
 
-    Methods raise RuntimeFailure or KernelError. A lost connection is reported as RuntimeUnavailable.
+    It is not thread-safe. Methods raise RuntimeFailure or KernelError. A lost connection is reported as
+    RuntimeUnavailable.
     """
 
     process = "the runtime"
@@ -29,11 +30,15 @@ class RuntimeClient(PacketClient):
 
     @staticmethod
     def rebuild_error(error: Mapping[str, Any]) -> Exception:
-        """Returns the exception that the supervisor raised."""
+        """Converts the ``error`` field of a response back into the exception that the supervisor raised."""
         return from_wire(str(error.get("kind", "")), str(error.get("message", "")), dict(error))
 
     def run(self, plan: Plan, descriptors: Sequence[int] = ()) -> ContainerState:
-        """Creates and starts a container. `descriptors` (stdin, stdout, stderr) replace the plan's log."""
+        """Creates and starts a container from its plan, and returns the container's state.
+
+        If `descriptors` (stdin, stdout, stderr) are given, the container uses them instead of the log that the plan
+        names.
+        """
         return protocol.parse_state(self.wait(self.send(names.OP_RUN, plan=plan, descriptors=descriptors)))
 
     def kill(self, container_id: str, signal: int = 15, *, all_processes: bool = False) -> None:
@@ -63,7 +68,7 @@ class RuntimeClient(PacketClient):
         timeout_ms: int = 30_000,
         max_output_bytes: int = 65536,
     ) -> ExecResult:
-        """Runs a command in a container.
+        """Runs a command in a running container, waits for it, and returns its exit code and output.
 
         `env` extends the container's environment. `cwd` and `user` default to the container's.
         """
@@ -98,7 +103,7 @@ class RuntimeClient(PacketClient):
         return self.call(names.OP_VERSION)
 
     def shutdown(self, *, force: bool = False) -> None:
-        """Stops the keeper and its managed processes.
+        """Stops the runtime: the keeper (the container shim) and its managed processes, such as the supervisor.
 
         This fails while containers are running, unless `force` is set, which kills them.
         """

@@ -1,7 +1,7 @@
-"""The `orch-runtime` commands that start a keeper or talk to a running one.
+"""The `orch-runtime` debugging tool, which starts a keeper (the container shim) or talks to a running supervisor.
 
-They are for debugging. The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` returns the
-program's exit code.
+The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` returns the exit code of the command that it
+ran.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs one command against the keeper of `--root`."""
+    """Runs one `orch-runtime` subcommand against the runtime in the directory `--root`, and returns the exit code."""
     arguments = _parser().parse_args(argv)
     if arguments.command == "keeper":
         command = keeper_argv(str(Path(arguments.root).absolute()), arguments.cgroup_parent, pool_size=arguments.pool)

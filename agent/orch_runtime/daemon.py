@@ -1,4 +1,7 @@
-"""Starts the keeper as a daemon on behalf of the agent or the command line."""
+"""Starts the keeper (the container shim) as a daemon, and replaces outdated runtime processes after an upgrade.
+
+The agent and the command line call these functions.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,11 @@ def keeper_argv(
     on_demand_processes: Mapping[str, Sequence[str]] | None = None,
     pool_size: int = DEFAULT_POOL_SIZE,
 ) -> list[str]:
-    """Returns the command that runs a keeper in the foreground. Managed processes are given as argv by name."""
+    """Returns the command line that runs a keeper (the container shim) in the foreground.
+
+    `managed_processes` and `on_demand_processes` map names to the command lines of further processes for the keeper to
+    run. An on-demand process runs only while it is enabled.
+    """
     argv = python_module("orch_runtime.keeper", "--root", root, "--cgroup-parent", cgroup_parent)
     argv += ["--pool", str(pool_size)]
     for name, command in (managed_processes or {}).items():
@@ -52,9 +59,9 @@ def is_listening(root: str) -> bool:
 
 
 def is_keeper_running(root: str) -> bool:
-    """Returns whether a keeper holds the lock in `root`.
+    """Returns whether a keeper (the container shim) is running for the directory `root`, by probing its lock file.
 
-    The socket is not proof of that, because a supervisor can briefly outlive its keeper.
+    A listening socket would not prove that, because a supervisor can briefly outlive its keeper.
     """
     try:
         fd = os.open(f"{root}/keeper.lock", os.O_RDONLY | os.O_CLOEXEC)
@@ -70,7 +77,7 @@ def is_keeper_running(root: str) -> bool:
 
 
 def _daemonise(argv: list[str], log_path: str) -> None:
-    """Double-forks and executes `argv` in a new session, with only its log open."""
+    """Starts `argv` as a daemon with a double fork, in a new session and with only its log open."""
     child = os.fork()
     if child:
         os.waitpid(child, 0)
@@ -107,7 +114,10 @@ def _replace_outdated_supervisor(root: str, deadline: float) -> None:
 
 
 def _stop_incompatible_keeper(root: str, deadline: float) -> None:
-    """Stops a keeper that speaks another protocol version. Its containers keep running."""
+    """Stops the running keeper if it uses a different protocol version, and waits for it to exit.
+
+    The keeper's containers keep running.
+    """
     old = _version(root) if is_keeper_running(root) else None
     if old is None or old["keeper_protocol"] == fdstore.PROTOCOL_VERSION:
         return
@@ -138,7 +148,7 @@ def ensure_keeper(
     launch_prefix: Sequence[str] = (),
     timeout_s: float = 60.0,
 ) -> None:
-    """Starts a keeper for `root` if none is running, and waits until its supervisor accepts connections.
+    """Starts a keeper (the container shim) for `root` if none is running, and waits until its supervisor is listening.
 
     A supervisor that runs outdated code is replaced, and the new one adopts its containers. `launch_prefix` is
     prepended to the command that starts the keeper.

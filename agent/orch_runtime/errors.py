@@ -13,7 +13,7 @@ from orch_kernel import KernelError
 # Exit codes of a failed start, as in a shell.
 CANNOT_EXECUTE = 126
 NOT_FOUND = 127
-#: The errors of a system call that lacks processes, descriptors or memory.
+#: The errno values that mean that a system call has run out of processes, file descriptors or memory.
 SHORTAGES = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 
 
@@ -23,12 +23,12 @@ class RuntimeFailure(Exception):
     kind = "internal"
 
     def details(self) -> dict[str, object]:
-        """Returns the fields that are sent along with the kind and message."""
+        """Returns the extra fields of this error, which are sent to the client along with its kind and message."""
         return {}
 
 
 class InvalidConfig(RuntimeFailure):
-    """An invalid setting or plan. `path` names the setting, such as `ulimits.nofile`."""
+    """A container's setting, plan or request is invalid. `path` names the setting, such as `ulimits.nofile`."""
 
     kind = "invalid_config"
 
@@ -37,7 +37,7 @@ class InvalidConfig(RuntimeFailure):
         self.path = path
 
     def details(self) -> dict[str, object]:
-        """Returns the name of the setting."""
+        """Returns the name of the invalid setting as the field `path`, to be sent to the client with the error."""
         return {"path": self.path}
 
 
@@ -48,7 +48,7 @@ class ContainerNotFound(RuntimeFailure):
 
 
 class ContainerExists(RuntimeFailure):
-    """The ID is in use by a container with a different plan."""
+    """A container cannot be created because its ID is in use by a container with a different configuration."""
 
     kind = "already_exists"
 
@@ -60,7 +60,7 @@ class WrongState(RuntimeFailure):
 
 
 class StartFailed(RuntimeFailure):
-    """The container failed before its program started, and has been cleaned up."""
+    """The container failed during set-up, before its command started, and has been cleaned up."""
 
     kind = "start_failed"
 
@@ -69,24 +69,27 @@ class StartFailed(RuntimeFailure):
         self.exit_code = exit_code
 
     def details(self) -> dict[str, object]:
-        """Returns the exit code by shell convention: 127 if the program was not found, otherwise 126."""
+        """Returns the failed start's exit code as the field `exit_code`, to be sent to the client with the error.
+
+        As in a shell, the code is 127 if the executable was not found, and usually 126 otherwise.
+        """
         return {"exit_code": self.exit_code}
 
 
 class SupervisorRefused(RuntimeFailure):
-    """The request cannot be served now, for example because of a limit or a shutdown."""
+    """The supervisor cannot serve the request now, for example because of a limit or a shutdown."""
 
     kind = "refused"
 
 
 class ProtocolFailure(RuntimeFailure):
-    """A message is malformed or too large."""
+    """A message between the supervisor and a client is malformed or too large."""
 
     kind = "protocol"
 
 
 class RuntimeUnavailable(RuntimeFailure):
-    """The runtime cannot be reached."""
+    """The supervisor's socket cannot be reached, or the supervisor did not respond."""
 
     kind = "unavailable"
 
@@ -98,7 +101,10 @@ class InternalRuntimeError(RuntimeFailure):
 
 
 class SetupFailed(Exception):
-    """A child failed to set up its container or execute its program. `exit_code` follows shell conventions."""
+    """Raised in a forked child that cannot set up its container or execute its command.
+
+    `exit_code` is the code with which the child exits, and follows shell conventions.
+    """
 
     def __init__(self, message: str, exit_code: int = CANNOT_EXECUTE) -> None:
         super().__init__(message)
@@ -110,7 +116,10 @@ def _integer(value: object, default: int) -> int:
 
 
 def from_wire(kind: str, message: str, details: dict[str, object]) -> RuntimeFailure | KernelError:
-    """Rebuilds the error that the other side of the socket raised."""
+    """Rebuilds the exception that the supervisor raised from the kind, message and details in its error response.
+
+    An unknown kind becomes an InternalRuntimeError.
+    """
     simple: dict[str, type[RuntimeFailure]] = {
         cls.kind: cls
         for cls in (

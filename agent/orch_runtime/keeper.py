@@ -1,10 +1,10 @@
-"""The keeper: a minimal, long-lived process that is the parent of every container.
+"""The keeper, orch's container shim: a minimal, long-lived process that is the parent of every container on a node.
 
 It has three jobs:
 
 - It runs the managed processes and restarts them when they exit. These are the supervisor and any given with
   `--managed`. One given with `--managed-on-demand` runs only between an `enable` and a `disable` message.
-- It stores file descriptors for them (`orch_kernel.fdstore`).
+- It stores file descriptors for the managed processes while they restart (`orch_kernel.fdstore`).
 - It appends every other child's exit to ROOT/exits.journal as "pid starttime status unix_ms", where status is the exit
   code or -N for signal N. It writes the entry before reaping the child, so the status is always either in the journal
   or still held by the kernel.
@@ -30,8 +30,8 @@ from orch_runtime.log import ERROR, INFO, WARNING, log
 
 SUPERVISOR = "supervisor"
 JOURNAL = "exits.journal"
-# A fully consumed journal is emptied once it reaches the first size. If it exceeds the second size, the older half is
-# discarded even if it has not been read.
+# Once the supervisor has read all of the exit journal, it is emptied if it has reached JOURNAL_EMPTY_BYTES. If it
+# exceeds JOURNAL_MAX_BYTES, the older half is discarded even if it has not been read.
 JOURNAL_EMPTY_BYTES = 64 << 10
 JOURNAL_MAX_BYTES = 4 << 20
 JOURNAL_RESERVED_BYTES = 2 * JOURNAL_EMPTY_BYTES
@@ -39,13 +39,17 @@ FULL_RETRY_S = 0.2
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LAST_S = 5.0
 BACKOFF_RESET_S = 10.0
-# The processes that run on demand are proxies. Clients wait in their stored sockets until they are back.
+# The longest restart backoff of an on-demand process. It is shorter because these processes are proxies, whose clients
+# wait in the backlog of the stored sockets until the proxy is back.
 BACKOFF_LAST_ON_DEMAND_S = 2.0
 MAX_STORED = 16384
 
 
 class ManagedProcess:
-    """A child process that the keeper keeps running while it is enabled, and its stored descriptors."""
+    """A process, such as the supervisor, that the keeper starts and restarts for as long as it is enabled.
+
+    The object also holds the file descriptors that the process has stored in the keeper.
+    """
 
     def __init__(self, name: str, argv: list[str], *, enabled: bool = True) -> None:
         self.name = name
@@ -54,7 +58,8 @@ class ManagedProcess:
         self.pid = 0
         self.channel: socket.socket | None = None
         self.stored: dict[str, list[int]] = {}
-        #: The names of the stored entries that a new process has yet to receive. None marks the end.
+        #: The names of the stored descriptors that have yet to be sent to the newly started process. None stands for
+        #: the end message.
         self.outbox: list[str | None] = []
         self.started_at = 0.0
         self.delay_s = 0.0
@@ -63,7 +68,10 @@ class ManagedProcess:
         self.is_closed = False
 
     def close_sockets_if_closed(self) -> None:
-        """Drops the stored sockets of a closed process. Shutting them down frees their ports for all who hold them."""
+        """Shuts down and drops this process's stored sockets if a `close` message has been received for it.
+
+        Shutting a socket down frees its port even while other processes still have the socket open.
+        """
         while self.is_closed and self.stored:
             for fd in self.stored.popitem()[1]:
                 try:
@@ -74,7 +82,7 @@ class ManagedProcess:
 
 
 class Keeper:
-    """The keeper's state and event loop."""
+    """The container shim, which restarts managed processes, stores their descriptors and journals containers' exits."""
 
     def __init__(self, root: str, managed_processes: list[ManagedProcess]) -> None:
         self.root = root
@@ -96,7 +104,7 @@ class Keeper:
         self.stopping = True
 
     def run(self) -> None:
-        """Runs until SIGTERM or a shutdown request."""
+        """Runs the keeper's event loop until SIGTERM or a shutdown request, and then stops the managed processes."""
         while not self.stopping:
             wait_s = self._start_due_processes()
             for fd, events in self.poller.poll(wait_s):
@@ -110,7 +118,10 @@ class Keeper:
         self._stop_managed_processes()
 
     def _start_due_processes(self) -> float:
-        """Starts the processes whose backoff has ended. Returns the loop's timeout in seconds, or -1 for none."""
+        """Starts the enabled managed processes that are not running and whose restart backoff has ended.
+
+        Returns how long the event loop may sleep in seconds, or -1 for no limit.
+        """
         now = time.monotonic()
         waits_s = [FULL_RETRY_S] if self.is_full else []
         for managed in self.managed_processes:
@@ -143,7 +154,7 @@ class Keeper:
         for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGPIPE):
             signal.signal(number, signal.SIG_DFL)
         os.dup2(channel, fdstore.CHANNEL_FD, inheritable=True)
-        if channel == fdstore.CHANNEL_FD:  # dup2 does nothing then, so close-on-exec is still set
+        if channel == fdstore.CHANNEL_FD:  # dup2 does nothing in this case, so close-on-exec is still set.
             os.set_inheritable(channel, True)
         process.close_range(fdstore.CHANNEL_FD + 1)
         environment = {**os.environ, fdstore.CHANNEL_VARIABLE: str(fdstore.CHANNEL_FD)}
@@ -189,7 +200,7 @@ class Keeper:
             self._handle_message(managed, message, descriptors)
 
     def _close_channel(self, managed: ManagedProcess) -> None:
-        """Handles the last messages of a process that has exited, then closes its channel."""
+        """Handles the last messages from a managed process that has exited, then closes the socket to it."""
         if managed.channel is not None:
             self._read_messages(managed)
             self.poller.unregister(managed.channel.fileno())
@@ -204,7 +215,7 @@ class Keeper:
             for fd in managed.stored.pop(name, []):
                 os.close(fd)
             managed.stored[name] = descriptors
-            managed.close_sockets_if_closed()  # it was still starting
+            managed.close_sockets_if_closed()  # The process may have been closed while it was still starting.
             return
         for fd in descriptors:
             os.close(fd)
@@ -227,7 +238,10 @@ class Keeper:
             self.stopping = True
 
     def _reap_children(self) -> None:
-        """Journals and then reaps every exited child, and notifies the supervisor."""
+        """Reaps all exited children, writing each exit to the exit journal first, and notifies the supervisor.
+
+        Managed processes are not journaled. Their restart is scheduled instead.
+        """
         for managed in self.managed_processes:
             exited = os.waitid(os.P_PID, managed.pid, os.WEXITED | os.WNOHANG) if managed.pid else None
             if exited is not None:
@@ -241,7 +255,7 @@ class Keeper:
             except ChildProcessError:
                 break
             if exited is None or any(managed.pid == exited.si_pid for managed in self.managed_processes):
-                break  # a managed process has just exited; its SIGCHLD triggers another round
+                break  # No child has exited, or a managed process just has, and its SIGCHLD triggers another round.
             status = exited.si_status if exited.si_code == os.CLD_EXITED else -exited.si_status
             line = f"{exited.si_pid} {start_time(exited.si_pid)} {status} {time.time_ns() // 1_000_000}\n"
             try:
@@ -268,7 +282,8 @@ class Keeper:
         for managed in self.managed_processes:
             if managed.name != SUPERVISOR or managed.channel is None:
                 continue
-            if not managed.outbox:  # otherwise it is still starting, and reads the journal afterwards
+            # A supervisor with a pending outbox is still starting, and reads the journal afterwards.
+            if not managed.outbox:
                 try:
                     fdstore.send(managed.channel, {"op": "exits"}, flags=socket.MSG_DONTWAIT)
                 except OSError:
@@ -285,7 +300,10 @@ class Keeper:
             log(ERROR, "exit_journal.truncated", effect="exit codes may be lost")
 
     def _rotate_journal(self, content: bytes) -> None:
-        """Replaces the journal with a new file, if disk space allows. The reader detects this by the new inode."""
+        """Replaces the exit journal with a new file that holds `content`. A failure, as on a full disk, is only logged.
+
+        The supervisor detects the replacement by the new inode.
+        """
         path = f"{self.journal_path}.new"
         try:
             fd = open_journal(path, os.O_TRUNC)
@@ -330,14 +348,17 @@ class Keeper:
 
 
 def open_journal(path: str, flags: int = 0) -> int:
-    """Opens a journal and preallocates space, so that a few thousand exits can be recorded on a full disk."""
+    """Opens the exit journal for appending, and returns its file descriptor.
+
+    Space is preallocated, so that a few thousand exits can still be recorded on a full disk.
+    """
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | flags, 0o600)
     process.preallocate(fd, JOURNAL_RESERVED_BYTES)
     return fd
 
 
 def append(fd: int, data: bytes) -> None:
-    """Appends all of the data or none of it.
+    """Appends all of the data to a file, or none of it: a partial write is undone.
 
     Raises:
         OSError: The write failed, usually because the disk is full.
@@ -349,10 +370,11 @@ def append(fd: int, data: bytes) -> None:
 
 
 def sealed_program(path: str) -> str:
-    """Returns a path that executes `path` through a detached read-only mount.
+    """Returns an alternative path for the executable `path` that goes through a detached read-only mount.
 
-    Otherwise a container could overwrite the host's interpreter through /proc/PID/exe of a process that enters it. The
-    mount does not appear in the mount table. If it cannot be created, `path` is returned unchanged.
+    If the Python interpreter were started from a writable mount, a container could overwrite it through /proc/PID/exe
+    of a process that enters the container. The mount does not appear in the mount table. If it cannot be created,
+    `path` is returned unchanged.
     """
     try:
         tree = mounts.open_tree(mounts.AT_FDCWD, os.path.realpath(path), mounts.OPEN_TREE_CLONE)
@@ -373,12 +395,19 @@ def start_time(pid: int) -> int:
 
 
 class BestEffortStderr(io.TextIOBase):
-    """A standard error stream that drops text, for processes that must survive a full disk and a stuck journal."""
+    """A replacement for `sys.stderr` that drops text instead of blocking or raising an error.
+
+    It is for processes that must survive a full disk or a stuck journald.
+    """
 
     def write(self, text: str) -> int:
-        """Writes the text without buffering."""
+        """Writes text to standard error without buffering.
+
+        If that would block or fails, drops the text and returns 0.
+        """
         try:
-            if not select.select([], [2], [], 0)[1]:  # O_NONBLOCK would also apply to orchd, which shares the stream
+            # Poll instead of setting O_NONBLOCK, which would also apply to orchd because it shares the stream.
+            if not select.select([], [2], [], 0)[1]:
                 return 0
             os.write(2, text.encode(errors="replace"))
         except OSError:
@@ -387,7 +416,7 @@ class BestEffortStderr(io.TextIOBase):
 
 
 def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedProcess]]:
-    """Returns the root, the supervisor's arguments and the other managed processes.
+    """Parses the keeper's command line into (runtime directory, supervisor's arguments, other managed processes).
 
     This avoids argparse, which would add a megabyte to the process.
     """
@@ -415,9 +444,9 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedP
 
 
 def take_lock(fd: int) -> bool:
-    """Takes the keeper's lock exclusively. Returns False if another keeper has it.
+    """Takes the keeper's lock file exclusively. Returns False if another keeper holds the lock.
 
-    A shared lock is only a probe of `daemon.is_keeper_running`, so this waits for its end.
+    A shared lock only means that `daemon.is_keeper_running` is probing the file, so this waits for it to be released.
     """
     while not _try_lock(fd, fcntl.LOCK_EX):
         if not _try_lock(fd, fcntl.LOCK_SH):

@@ -1,7 +1,7 @@
 """Logging to standard error for the keeper and the supervisor.
 
-Under systemd that is the journal, which reads a line's priority from a prefix (``sd-daemon(3)``). Lines without one,
-such as tracebacks, get the unit's default priority: error.
+Under systemd, standard error goes to journald, which reads a line's priority from a prefix (``sd-daemon(3)``). Lines
+without a prefix, such as tracebacks, get the unit's default priority, which is error.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def logs_to_journal() -> bool:
 
 
 def log(priority: int, event: str, **values: object) -> None:
-    """Writes an event and its ``key=value`` fields as one line with a syslog priority."""
+    """Logs an event and its ``key=value`` fields as one line on standard error. `priority` is a syslog priority."""
     text = " ".join(["runtime", event, *(f"{key}={_format_value(value)}" for key, value in values.items())])
     prefix = f"<{priority}>" if logs_to_journal() else time.strftime("%Y-%m-%dT%H:%M:%SZ ", time.gmtime())
     sys.stderr.write(f"{prefix}{text}\n")
@@ -33,5 +33,5 @@ def _format_value(value: object) -> str:
 
 
 def log_location(root: str) -> str:
-    """Returns the location of the log of the keeper and its children, for use in error messages."""
+    """Returns where users can find the runtime's log, for error messages: a journalctl command or a file's path."""
     return "journalctl -u 'orch*'" if logs_to_journal() else f"{root}/keeper.log"

@@ -1,4 +1,7 @@
-"""Protocol constants. They are separate from `protocol` so that the supervisor does not import dataclasses."""
+"""The constants of the supervisor's protocol, such as its operation names, container statuses and size limits.
+
+They are separate from `protocol` so that the supervisor does not have to import that module's dependencies.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ DEFAULT_POOL_SIZE = 4
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_EXEC_OUTPUT_BYTES = 1 << 20
 DEFAULT_PIDS_LIMIT = 4096
-#: Starts the name of each quota's cgroup.
+#: The prefix of the name of each quota's cgroup.
 GROUP_PREFIX = "q-"
 
 OP_CREATE = "create"
@@ -52,6 +55,6 @@ INPUT_PREFIX = "input:"
 LOG_PREFIX = "log:"
 PIDFD_PREFIX = "pidfd:"
 
-#: The variable that holds the scope's name, set by the bundled unit file. If it is unset, orchd manages cgroups without
-#: systemd.
+#: The environment variable that holds the name of the runtime's systemd scope. The bundled unit file sets it. If it is
+#: unset, orchd manages cgroups without systemd.
 SCOPE_VARIABLE = "ORCHD_SCOPE"

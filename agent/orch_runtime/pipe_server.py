@@ -1,16 +1,18 @@
-"""Reads, writes and closes the pipes that containers have, on behalf of a process that must not wait.
+"""The pipe server, a helper process that reads, writes and closes containers' pipes for a client that must not block.
 
 A process that waits in splice(2) or sendfile(2) holds its pipe's lock. Every read, write and ioctl of that pipe then
-waits too, and so does the last close of each open file. Neither O_NONBLOCK nor SIGKILL ends the wait. Polling is safe.
+blocks too, and so does the last close of each open file. Neither O_NONBLOCK nor SIGKILL ends the wait. Polling is safe.
 
-The pipe server makes these calls, in one thread for each busy pipe. It is a process of its own because a process with
-such a thread cannot exit. Each pipe has a *channel*: a socket that carries one request at a time, and its response.
-The server holds the pipe until the channel is closed, so the last close is the server's even if the client crashes.
+The pipe server makes these calls, in one thread for each busy pipe. It is a separate process because a process with a
+thread blocked like this cannot exit. Each pipe has a *channel*: a socket that carries one request at a time, and its
+response. The server keeps the pipe open until the channel is closed, so the server does the last close even if the
+client crashes.
 """
 
 from __future__ import annotations
 
-import _thread  # `threading` would be copied into every container's init process, with its fork handlers
+# Not `threading`, which would be copied into every container's init process along with its fork handlers.
+import _thread
 import errno
 import fcntl
 import functools
@@ -31,19 +33,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-#: The most data in a request or a response.
+#: The maximum amount of data in a request or a response.
 CHUNK_BYTES = 65536
-#: How long to wait for the last output of a process that has exited. Another process may hold the lock forever.
+#: How long to wait for the last output of a process that has exited. The timeout is needed because another process may
+#: hold the pipe's lock forever.
 LAST_OUTPUT_S = 5.0
 _MESSAGE_BYTES = CHUNK_BYTES + 256
-_IDLE_S = 0.2  # after which a pipe's thread ends
+_IDLE_S = 0.2  # A pipe's thread ends after this long without a request.
 _ONCE = select.EPOLLIN | select.EPOLLONESHOT
-#: Empty pipes for tee(2) to copy into. All streams share them, so one that may still hold data must be closed.
+#: Empty scratch pipes for tee(2) to copy into. All streams share them, so a scratch pipe that may still hold data must
+#: be closed instead of reused.
 _scratch: list[tuple[int, int]] = []
 
 
 def unread_bytes(pipe: int) -> int:
-    """Returns the number of bytes in a pipe."""
+    """Returns the number of unread bytes in a pipe."""
     return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
 
 
@@ -53,9 +57,13 @@ def _null() -> int:
 
 
 def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
-    """Removes `consumed` bytes from a pipe. Returns a copy of the next chunk, and the number of bytes in the pipe."""
+    """Discards the first `consumed` bytes of a pipe, and then copies the next chunk without removing it.
+
+    Returns the copy and the total number of unread bytes in the pipe.
+    """
     try:
-        # In packet mode (O_DIRECT), read(2) would also discard the rest of the last packet.
+        # Discard with splice(2), because in packet mode (O_DIRECT), read(2) would also discard the rest of the last
+        # packet.
         while consumed:
             count = os.splice(pipe, _null(), consumed, flags=os.SPLICE_F_NONBLOCK)
             if not count:
@@ -74,7 +82,7 @@ def peek(pipe: int, consumed: int = 0) -> tuple[bytes, int]:
     is_empty = False
     try:
         copied = process.tee(pipe, writer, CHUNK_BYTES)
-        while len(data) < copied:  # a read ends with each packet
+        while len(data) < copied:  # In packet mode, each read returns only one packet.
             data += os.read(reader, CHUNK_BYTES)
         is_empty = True
     except KernelError as error:
@@ -92,12 +100,15 @@ _CALLS: dict[str, Callable[[int, Any], Any]] = {"read": os.read, "write": os.wri
 
 
 def request(channel: socket.socket, call: Callable[[int, Any], object], argument: int | bytes) -> None:
-    """Asks for `call(pipe, argument)`, which is `os.read`, `os.write` or `peek`."""
+    """Asks the pipe server to run `call(pipe, argument)` on the pipe that belongs to `channel`.
+
+    `call` is `os.read`, `os.write` or `peek`. Use `response` to get the result.
+    """
     channel.send(marshal.dumps((call.__name__, argument)))
 
 
 def response(channel: socket.socket) -> Any:
-    """Returns the result of the call, once the channel is readable.
+    """Receives the pipe server's result for the last `request` on a channel. Call this once the channel is readable.
 
     Raises:
         OSError: The call failed. A ConnectionResetError means that the server has died.
@@ -112,20 +123,26 @@ def response(channel: socket.socket) -> Any:
 
 
 class PipeServer:
-    """A client's handle on its pipe server. Threads may share it.
+    """A client's handle on its pipe server, the helper process that does blocking I/O on containers' pipes.
+
+    Threads may share the handle.
 
     Args:
-        control: The socket to a running server. Without one, or if the server has died, the next pipe starts a new one.
+        control: The socket to a running server. If it is None or the server has died, a new server is started when the
+            next pipe is registered.
     """
 
     def __init__(self, control: socket.socket | None = None) -> None:
         self._control = control
         self._lock = _thread.allocate_lock()
-        #: The channel of each pipe that the server holds.
+        #: The socket for requests about each pipe that the server holds, by the pipe's descriptor in this process.
         self.channels: dict[int, socket.socket] = {}
 
     def hold(self, *descriptors: int) -> None:
-        """Gives the server a copy of those that are pipes. They must then be closed with `close`."""
+        """Registers pipes with the pipe server, which gets a duplicate of each. Other descriptors are skipped.
+
+        A registered pipe has an entry in `channels`, and must be closed with `close`.
+        """
         for fd in descriptors:
             if fd < 0 or fd in self.channels or not stat.S_ISFIFO(os.fstat(fd).st_mode):
                 continue
@@ -146,21 +163,29 @@ class PipeServer:
             fdstore.send(self._control, {}, descriptors)
 
     def close(self, *descriptors: int) -> None:
-        """Closes descriptors of any kind. The last close of a pipe is left to the server."""
+        """Closes file descriptors of any kind without blocking.
+
+        The last close of a pipe can block on the pipe's lock, so it is left to the pipe server, which holds a
+        duplicate.
+        """
         for fd in descriptors:
             try:
                 self.hold(fd)
             except OSError:
-                pass  # Out of descriptors. A leak would make that permanent.
+                # This process is out of descriptors. Close this one anyway, because leaking it would make that
+                # permanent.
+                pass
             channel = self.channels.pop(fd, None)
             os.close(fd)
             if channel is not None:
                 channel.close()
 
     def drop_stored(self, store: fdstore.FdStore, name: str, descriptors: list[int]) -> None:
-        """Drops the keeper's copies of descriptors that are still open here.
+        """Tells the keeper to close the descriptors stored under `name`, which this process still has open too.
 
-        The last close must not be the keeper's either, so it holds the channels until it has closed the pipes.
+        The last close of a pipe can block, so it must be done by the pipe server and not by the keeper. The keeper is
+        therefore given the pipes' channels until it has closed the pipes, which makes the server keep its duplicates
+        open.
         """
         channels = [self.channels[fd].fileno() for fd in descriptors if fd in self.channels]
         if channels:
@@ -178,7 +203,7 @@ def _spawn() -> socket.socket:
 
 
 def serve(control_fd: int) -> None:
-    """Makes this process a pipe server, until its client is gone and all pipes are closed."""
+    """Runs the pipe server in this process, until its client has disconnected and all pipes are closed."""
     os.dup2(control_fd, 0)
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 1)
@@ -220,7 +245,8 @@ def serve(control_fd: int) -> None:
                 channel.settimeout(_IDLE_S)
                 held[channel.fileno()] = (channel, descriptors[1])
                 poller.register(channel, _ONCE)
-            elif descriptors:  # There was no room for the pipe. The client sees the end of the channel.
+            # The server had no free descriptor for the pipe. The client sees end of file on the channel.
+            elif descriptors:
                 os.close(descriptors[0])
 
 

@@ -42,7 +42,10 @@ class LogOptions:
 
 
 class RootfsPlan(TypedDict):
-    """A root file system. Kind `overlay` uses `lower`, `upper` and `work`. Kind `bind` uses `path`."""
+    """A container's root file system, as part of its plan.
+
+    The kind `overlay` uses `lower`, `upper` and `work`. The kind `bind` uses `path`.
+    """
 
     kind: str
     lower: list[str]
@@ -53,11 +56,10 @@ class RootfsPlan(TypedDict):
 
 
 class MountPlan(TypedDict):
-    """A mount.
+    """One mount in a container's plan, with its options converted into the kernel's flags.
 
-    Kind `bind` uses `source` and `recursive`. Any other kind is a file system type with mount(2) `flags` and `data`.
-
-    For bind mounts, `subpath` selects a path within the source and resolves symlinks as if the source were `/`,
+    The kind `bind` uses `source` and `recursive`. Any other kind is a file system type with mount(2) `flags` and
+    `data`. For bind mounts, `subpath` selects a path within the source and resolves symlinks as if the source were `/`,
     `no_symlinks` rejects symlinks in the source, and `hidden` lists paths to mask.
     """
 
@@ -71,7 +73,7 @@ class MountPlan(TypedDict):
     propagation: int
     recursive: bool
     copy: bool
-    #: Mount the source, a symbolic link, instead of its target.
+    #: Whether the source is a symlink that is mounted itself instead of being followed.
     link: bool
     subpath: str
     no_symlinks: bool
@@ -80,9 +82,10 @@ class MountPlan(TypedDict):
 
 
 class StagePlan(TypedDict):
-    """A tree of kernel file systems that is independent of the rootfs and can be mounted in advance.
+    """A stage: a tree of kernel file systems that a pre-forked child can mount before it knows its container.
 
-    `target` is its mount point in the container: /proc, /dev or /sys/fs/cgroup.
+    That is possible because the tree does not depend on the rootfs. `target` is its mount point in the container:
+    /proc, /dev or /sys/fs/cgroup.
     """
 
     target: str
@@ -92,7 +95,11 @@ class StagePlan(TypedDict):
 
 
 class UserPlan(TypedDict):
-    """Numeric ids, or `name` ("user", "user:group") and `groups` to be resolved inside the container."""
+    """The user and groups that a container's process runs as.
+
+    They are given as numeric IDs, or as `name` ("user" or "user:group") and `groups`, which are resolved inside the
+    container.
+    """
 
     name: str
     uid: int
@@ -103,7 +110,7 @@ class UserPlan(TypedDict):
 
 
 class CapabilityPlan(TypedDict):
-    """The five capability sets as bit masks."""
+    """The five Linux capability sets of a container's process, as bit masks."""
 
     bounding: int
     effective: int
@@ -127,7 +134,7 @@ class IdRange(TypedDict):
 
 
 class ProcessPlan(TypedDict):
-    """The program and its confinement."""
+    """The part of a container's plan that describes its process: command, environment, user and security settings."""
 
     args: list[str]
     env: list[str]
@@ -139,12 +146,12 @@ class ProcessPlan(TypedDict):
     seccomp: FilterPlan | None
     userns: NotRequired[IdRange]
     apparmor: NotRequired[str]
-    #: Applied to exec commands, which would otherwise inherit the supervisor's value.
+    #: The OOM score adjustment for exec commands, which would otherwise inherit the supervisor's value.
     oom_score_adj: NotRequired[int]
 
 
 class HookPlan(TypedDict):
-    """A program that prepares the container. `args` includes the program's name."""
+    """An OCI hook: an executable that runs while a container is set up. `args` includes argv[0]."""
 
     path: str
     args: list[str]
@@ -153,7 +160,7 @@ class HookPlan(TypedDict):
 
 
 class LimitsPlan(TypedDict, total=False):
-    """Resource limits. A missing key means no limit.
+    """A container's cgroup resource limits. A missing key means no limit.
 
     In an update, -1 removes a limit, 0 resets shares and weights, and "" resets `cpus` and `memory_nodes` (lists such
     as "0-3,7"). `block_devices` is replaced as a whole. Its entries are [major:minor, kind, value], where kind is
@@ -175,7 +182,7 @@ class LimitsPlan(TypedDict, total=False):
 
 
 class LogPlan(TypedDict):
-    """The wire format of LogOptions."""
+    """A container's log path, rotation limits and journald fields: `LogOptions` as a dict, for the supervisor."""
 
     path: str
     max_bytes: int
@@ -184,7 +191,7 @@ class LogPlan(TypedDict):
 
 
 class Plan(TypedDict):
-    """The complete description of a container.
+    """The complete, validated configuration from which the supervisor creates a container.
 
     `shared` lists the namespaces (pid, ipc, uts, cgroup) that are shared with the host. `terminal` is the terminal size
     as [rows, columns], with 0 for the kernel's default. `stdin` keeps standard input open for attached clients.
@@ -210,7 +217,7 @@ class Plan(TypedDict):
     shared: list[str]
     terminal: list[int] | None
     stdin: bool
-    #: Whether the program reads end-of-file after `close_input`.
+    #: Whether the container's process reads end of file on stdin after a `close-input` request.
     stdin_closable: bool
     #: Whether clients can attach to the output even if it is not logged.
     attachable: bool
@@ -218,9 +225,9 @@ class Plan(TypedDict):
     #: The `createContainer` and the `startContainer` hooks.
     hooks: NotRequired[list[HookPlan]]
     start_hooks: NotRequired[list[HookPlan]]
-    #: The quota group that holds the container's cgroup.
+    #: The cgroup of the container's quota, under which the container's own cgroup is created.
     group: NotRequired[str]
-    #: The running container whose network namespace this one joins. When that exits, this one is killed.
-    #: The key is the old word for a sidecar's target, because a supervisor of 0.2.0 reads it too.
+    #: For a sidecar, the ID of its target: the running container whose network namespace it joins. When the target
+    #: exits, the sidecar is killed. The key keeps its old name because a supervisor of 0.2.0 reads it too.
     partner: NotRequired[str]
     log: LogPlan | None

@@ -1,11 +1,12 @@
-"""The values of the supervisor protocol on ROOT/runtime.sock.
+"""The typed responses and events that clients receive from the supervisor's socket, ROOT/runtime.sock.
 
-`orch_kernel.packets.wire` describes its packets. Responses may arrive out of order.
+`orch_kernel.packets.wire` describes the packets. Responses may arrive out of order.
 
 After `subscribe`, the supervisor also sends {"event":"exit"|"oom",...}. Events are not replayed, so a client must list
 the containers after reconnecting.
 
-Clients read the values below, and ignore keys that a newer supervisor may add. The supervisor does not import them.
+Clients parse messages into the classes below, and ignore keys that a newer supervisor may add. The supervisor does not
+import this module.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class ExecResult(Struct, frozen=True):
 
 
 class NetworkStats(Struct, frozen=True):
-    """Counters of one interface inside the container."""
+    """The traffic counters of one network interface inside a container."""
 
     interface: str
     receive_bytes: int
@@ -88,7 +89,7 @@ class ContainerStats(Struct, frozen=True):
 
 
 class ExitEvent(Struct, frozen=True):
-    """A container's init process exited."""
+    """The event that the supervisor sends to subscribers when a container's init process has exited."""
 
     id: str
     code: int
@@ -98,28 +99,28 @@ class ExitEvent(Struct, frozen=True):
 
 
 class OomEvent(Struct, frozen=True):
-    """A container ran out of memory. Its init process may still be running."""
+    """The event that the supervisor sends when a container runs out of memory. The container may still be running."""
 
     id: str
 
 
 def parse_state(values: Mapping[str, Any]) -> ContainerState:
-    """Parses a container state from a response."""
+    """Converts the fields of a supervisor's response into a ContainerState."""
     return convert(values, ContainerState)
 
 
 def parse_exec(values: Mapping[str, Any]) -> ExecResult:
-    """Parses the result of an exec."""
+    """Converts the supervisor's response to an `exec` request into an ExecResult."""
     return convert(values, ExecResult)
 
 
 def parse_stats(values: Mapping[str, Any]) -> ContainerStats:
-    """Parses the resource usage of a container."""
+    """Converts one container's entry in the supervisor's `stats` response into a ContainerStats."""
     return convert(values, ContainerStats)
 
 
 def parse_event(message: Mapping[str, Any]) -> ExitEvent | OomEvent | None:
-    """Parses an event. Returns None for an unknown event type."""
+    """Converts an event from the supervisor into an ExitEvent or an OomEvent. Returns None for other event types."""
     if message.get("event") == EVENT_EXIT:
         return convert(message, ExitEvent)
     if message.get("event") == EVENT_OOM:

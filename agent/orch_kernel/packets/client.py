@@ -1,4 +1,7 @@
-"""A blocking client for the format of `wire`. The agent's event loop uses `orch_agent.packet_client` instead."""
+"""A blocking client for the JSON request protocol that `wire` defines.
+
+Code on the agent's event loop uses `orch_agent.packet_client` instead.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,12 @@ from orch_kernel.packets import wire
 
 
 class PacketClient(ABC):
-    """A connection to a local process, which a subclass describes. It is not thread-safe."""
+    """The base class of blocking clients for the supervisor's or the network process's Unix socket.
 
-    #: How errors name the process, and what they advise if nothing listens.
+    A subclass sets the server's name, the message size limit and the exceptions to raise. It is not thread-safe.
+    """
+
+    #: The server's name in error messages, and the advice to give if nothing listens on its socket.
     process: ClassVar[str]
     connect_advice: ClassVar[str]
     max_message_bytes: ClassVar[int]
@@ -28,7 +34,7 @@ class PacketClient(ABC):
         self._peer = f"{self.process} at {path}"
         self._timeout_s = timeout_s
         self._seq = 0
-        #: The responses that `wait` has not returned yet. They may arrive in any order.
+        #: The responses that `wait` has not returned yet, by sequence number. They may arrive in any order.
         self._responses: dict[int, dict[str, Any]] = {}
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.settimeout(connect_timeout_s)
@@ -43,7 +49,7 @@ class PacketClient(ABC):
     @staticmethod
     @abstractmethod
     def rebuild_error(error: Mapping[str, Any]) -> Exception:
-        """Returns the exception for the ``error`` field of a response."""
+        """Converts the ``error`` field of a response into the exception that the client should raise."""
 
     def close(self) -> None:
         """Closes the connection."""
@@ -74,7 +80,10 @@ class PacketClient(ABC):
         return self._seq
 
     def wait(self, seq: int, timeout_s: float | None = None) -> dict[str, Any]:
-        """Returns the result of request `seq`, or raises the error that the process reports. Events are skipped."""
+        """Waits for the response to the request with the sequence number `seq`, and returns its result.
+
+        If the server responds with an error, that error is raised. Events that arrive in the meantime are discarded.
+        """
         deadline = time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
         while seq not in self._responses:
             message = self._receive(deadline)
@@ -86,7 +95,8 @@ class PacketClient(ABC):
         return response.get("ok") or {}
 
     def _receive(self, deadline: float) -> dict[str, Any]:
-        self._socket.settimeout(max(deadline - time.monotonic(), 0.001))  # 0 would make the socket non-blocking
+        # A timeout of 0 would make the socket non-blocking.
+        self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
         try:
             packet = self._socket.recv(self.max_message_bytes)
         except TimeoutError as error:

@@ -1,7 +1,7 @@
-"""A server for the format of `wire`, on the epoll loop.
+"""A server for the JSON request protocol that `wire` defines. It runs on the epoll loop.
 
-The process has a single thread, so no client may make it wait. It reads one request per connection in each iteration of
-the loop, and disconnects a client that leaves too many messages unread.
+The server's process has a single thread, so no client may block it. The server reads one request per connection in each
+iteration of the loop, and disconnects a client that leaves too many messages unread.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ _ACCEPT_RETRY_S = 0.5
 
 
 def listen_at(path: str, backlog: int = 128) -> socket.socket:
-    """Listens on a root-only socket, replacing any old file. The caller must be single-threaded."""
+    """Creates a listening Unix socket at `path` that only root can use, replacing any existing file.
+
+    The caller must be single-threaded, because this changes the umask for a moment.
+    """
     try:
         os.unlink(path)
     except FileNotFoundError:
@@ -42,20 +45,24 @@ def listen_at(path: str, backlog: int = 128) -> socket.socket:
 
 
 class PacketServer(ABC):
-    """Accepts connections and reads requests. A subclass sets the limits, performs requests and reports trouble."""
+    """The base class of servers that accept connections on a Unix socket and read JSON requests from them.
+
+    A subclass sets the limits, handles the requests and reports errors.
+    """
 
     max_message_bytes: ClassVar[int]
     max_connections: ClassVar[int]
-    #: The most messages that are queued for a client whose socket buffer is full.
+    #: The maximum number of messages to queue for a client whose socket buffer is full.
     max_unsent: ClassVar[int]
-    #: The room for a request's descriptors. The kernel closes those that do not fit.
+    #: The size of the buffer for the file descriptors attached to a request. The kernel closes any that do not fit.
     ancillary_bytes: ClassVar[int] = 0
 
     def __init__(self, loop: Loop, listener: socket.socket) -> None:
         self.loop = loop
-        # Pages are allocated on first use, so the buffer is free until a large message arrives.
+        # Pages are allocated on first use, so the buffer costs little memory until a large message arrives.
         self.buffer = mmap.mmap(-1, self.max_message_bytes)
-        self.buffer.madvise(mmap.MADV_DONTFORK)  # the mapping is shared, and requests can hold secrets
+        # Forked children must not inherit this shared mapping, because requests can contain secrets.
+        self.buffer.madvise(mmap.MADV_DONTFORK)
         self.connections: set[Connection] = set()
         self._listener = listener
         listener.setblocking(False)
@@ -63,7 +70,10 @@ class PacketServer(ABC):
 
     @abstractmethod
     def handle(self, request: Request) -> None:
-        """Parses and performs a request, responds now or later, and closes the request's descriptors."""
+        """Parses and executes a client's request, and closes the file descriptors that came with it.
+
+        The response may be sent at once or later.
+        """
 
     @abstractmethod
     def report(self, error: Exception) -> dict[str, object]:
@@ -71,13 +81,13 @@ class PacketServer(ABC):
 
     @abstractmethod
     def on_too_many_connections(self) -> None:
-        """Called when a connection is refused."""
+        """Called when a client is refused because the server already has `max_connections` connections."""
 
     def on_accept_failed(self, error: OSError) -> None:  # noqa: B027 -- optional
-        """Called when a connection cannot be accepted for now."""
+        """Called when accept(2) fails, usually for lack of file descriptors. The server retries after a pause."""
 
     def on_send_failed(self) -> None:  # noqa: B027 -- optional
-        """Called when a message is dropped because its client has disconnected or does not read."""
+        """Called when a message is dropped because its client has disconnected or is not reading."""
 
     def publish(self, event: Mapping[str, object]) -> None:
         """Sends an event to every subscriber."""
@@ -86,7 +96,7 @@ class PacketServer(ABC):
                 connection.send(event)
 
     def close(self) -> None:
-        """Closes all connections. Responses that were already sent are still delivered."""
+        """Stops listening and closes all connections. Responses that were already sent are still delivered."""
         self.loop.forget(self._listener.fileno())
         self._listener.close()
         for connection in list(self.connections):
@@ -114,7 +124,7 @@ class PacketServer(ABC):
 
 
 class Connection:
-    """A connection from a client."""
+    """The server's side of one client connection, which reads requests and queues outgoing messages."""
 
     def __init__(self, server: PacketServer, sock: socket.socket) -> None:
         self.server = server
@@ -122,7 +132,8 @@ class Connection:
         self._unsent: deque[bytes] = deque()
         self.subscribed = False
         self.closed = False
-        #: Callbacks that end what must not outlive the connection, by the number of the request that started it.
+        #: Callbacks to run when the connection closes, by the sequence number of the request that registered each one.
+        #: They end work that must not outlive the connection.
         self.on_close: dict[int, Callable[[], None]] = {}
         sock.setblocking(False)
         enlarge_buffers(sock, 2 * server.max_message_bytes)
@@ -133,7 +144,7 @@ class Connection:
             self._flush()
             if not self._unsent and not self.closed:
                 self.server.loop.change(self._socket.fileno(), READ)
-        if events & ~WRITE and not self.closed:  # a read also discovers a hang-up or an error
+        if events & ~WRITE and not self.closed:  # Reading also detects a hang-up or an error.
             self._receive()
 
     def _receive(self) -> None:
@@ -154,7 +165,11 @@ class Connection:
         server.handle(Request(self, server.buffer[:size], unpack_descriptors(ancillary), is_truncated=is_truncated))
 
     def send(self, message: Mapping[str, object]) -> None:
-        """Sends or queues a message. Disconnects the client if its queue overflows."""
+        """Sends a message to the client, or queues it if the socket's buffer is full.
+
+        The client is disconnected if its queue overflows. A message that is too large is replaced with an error
+        response.
+        """
         if self.closed:
             return
         packet = wire.encode(message)
@@ -200,7 +215,7 @@ class Connection:
 
 
 class Request:
-    """A request from a client."""
+    """A request that a client has sent, with its attached file descriptors and the connection to respond on."""
 
     def __init__(self, peer: Connection, raw: bytes, descriptors: list[int], *, is_truncated: bool) -> None:
         self.peer = peer
@@ -212,7 +227,7 @@ class Request:
         self.fields: dict[str, Any] = {}
 
     def parse(self) -> None:
-        """Sets `seq`, `op` and `fields` from `raw`, or raises PacketError."""
+        """Decodes the raw packet into `seq`, `op` and `fields`. Raises PacketError if it is malformed or too large."""
         if self._is_truncated:
             raise wire.PacketError(f"message larger than {self.peer.server.max_message_bytes} bytes")
         self.fields = wire.decode(self.raw)
@@ -222,7 +237,7 @@ class Request:
         self.op = str(self.fields.get("op"))
 
     def respond(self, result: Mapping[str, object], error: Exception | None = None) -> None:
-        """Sends the result, or the error if there is one."""
+        """Sends the response to this request: `error` if one is given, and otherwise `result`."""
         if error is None:
             self.peer.send({"seq": self.seq, "ok": result})
         else:

@@ -1,11 +1,13 @@
-"""The format of packets. Each packet on a Unix SOCK_SEQPACKET socket holds one JSON object.
+"""The wire format of the requests, responses and events of the supervisor and the network process.
+
+Each packet on a Unix SOCK_SEQPACKET socket holds one JSON object:
 
     request     {"seq": 7, "op": "attach", ...}
     response    {"seq": 7, "ok": {...}}  or  {"seq": 7, "error": {"kind": "conflict", "message": "...", ...}}
     event       {"event": "exit", ...}
 
-Processes of different releases meet during an upgrade, so the format must not change. It is read with `json`, because
-the supervisor loads only the standard library.
+Processes from different releases of orch talk to each other during an upgrade, so the format must not change. It is
+parsed with `json`, because the supervisor loads only the standard library.
 """
 
 from __future__ import annotations
@@ -24,23 +26,27 @@ class PacketError(Exception):
 
 
 def encode(message: Mapping[str, object]) -> bytes:
-    """Encodes a message."""
+    """Encodes a message as compact JSON, to be sent as one packet."""
     return json.dumps(message, separators=(",", ":")).encode()
 
 
 def encode_request(seq: int, op: str, fields: Mapping[str, object]) -> bytes:
-    """Encodes a request."""
+    """Encodes a request with its sequence number, operation name and other fields as one JSON packet."""
     return encode({"seq": seq, "op": op, **fields})
 
 
 def check_size(packet: bytes, max_bytes: int, what: str) -> None:
-    """Raises PacketError if a packet is too large. Its receiver could not even read the sequence number."""
+    """Checks that a packet has at most `max_bytes` bytes, and raises PacketError otherwise.
+
+    The sender must check this, because the receiver of an oversized packet could not even read its sequence number.
+    `what` names the packet in the error message.
+    """
     if len(packet) > max_bytes:
         raise PacketError(f"{what} has {len(packet)} bytes and the limit is {max_bytes} bytes")
 
 
 def decode(packet: bytes) -> dict[str, Any]:
-    """Decodes a message. Raises PacketError unless it is a JSON object."""
+    """Decodes a packet into a dict. Raises PacketError unless the packet is a JSON object."""
     try:
         message = json.loads(packet)
     except (ValueError, RecursionError) as error:
@@ -51,7 +57,7 @@ def decode(packet: bytes) -> dict[str, Any]:
 
 
 def send(sock: socket.socket, packet: bytes, descriptors: Sequence[int]) -> None:
-    """Sends a packet, together with copies of any descriptors."""
+    """Sends a packet over a Unix socket, together with duplicates of the given file descriptors."""
     if descriptors:
         socket.send_fds(sock, [packet], descriptors)
     else:

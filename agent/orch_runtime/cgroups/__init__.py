@@ -32,7 +32,7 @@ def read_cgroup_mounts() -> tuple[dict[str, str], str]:
 
 
 def open_backend(parent: str) -> CgroupBackend:
-    """Returns the back end for this host, after creating `parent` (such as /orch/node) in each hierarchy.
+    """Returns the cgroup back end for this host, after creating the cgroup `parent` (such as /orch/node).
 
     In a user namespace where cgroups cannot be created, it falls back to NoCgroups.
 

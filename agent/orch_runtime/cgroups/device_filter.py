@@ -36,10 +36,11 @@ def _instruction(code: int, target: int, source: int = 0, offset: int = 0, value
 
 
 def reduce_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int], int]]:
-    """Reduces rules such as "allow c 1:3 rwm" to a default and its exceptions.
+    """Reduces a list of device rules, such as "allow c 1:3 rwm", to a default policy and its exceptions.
 
     Returns:
-        Whether access is allowed by default, and access masks by (type, major, minor), where -1 is a wildcard.
+        Whether access is allowed by default, and the exceptions as access masks by (type, major, minor). A major or
+        minor number of -1 is a wildcard.
     """
     allowed = True
     exceptions: dict[tuple[str, int, int], int] = {}
@@ -62,7 +63,10 @@ def reduce_rules(rules: Sequence[str]) -> tuple[bool, dict[tuple[str, int, int],
 
 
 def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> bytes:
-    """Returns instructions that decide an access if it matches this exception, and otherwise fall through."""
+    """Returns the BPF instructions for one exception to the default device policy, which is `allowed`.
+
+    If an access matches the exception, they exit with the opposite of the default. Otherwise they fall through.
+    """
     kind, major, minor = key
     # Each step is (opcode, target register, source register, constant). A jump means that the access does not match.
     steps: list[tuple[int, int, int, int]] = [(_NOT_EQUAL, _KIND, 0, _KINDS[kind])]
@@ -73,7 +77,7 @@ def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> byte
     for register, number in ((_MAJOR, major), (_MINOR, minor)):
         if number != _ANY:
             steps.append((_NOT_EQUAL, register, 0, number))
-    length = len(steps) + 2  # with the verdict and the exit
+    length = len(steps) + 2  # Two more instructions set the result and exit.
     program = b""
     for position, (code, target, source, value) in enumerate(steps):
         is_jump = code in (_NOT_EQUAL, _EQUAL, _NOT_EQUAL_REGISTER)
@@ -83,7 +87,7 @@ def _exception(key: tuple[str, int, int], access: int, *, allowed: bool) -> byte
 
 
 def assemble(rules: Sequence[str]) -> bytes:
-    """Returns a program that yields 1 if the rules allow an access and 0 otherwise."""
+    """Compiles device rules to a BPF program that returns 1 if they allow an access, and 0 otherwise."""
     allowed, exceptions = reduce_rules(rules)
     program = [
         _instruction(_LOAD_WORD, _KIND, _CONTEXT, 0),

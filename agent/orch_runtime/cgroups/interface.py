@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def write_file(path: str, value: str) -> None:
-    """Writes a control file in one system call.
+    """Writes a value to a cgroup control file in one system call.
 
     Raises:
         KernelError: The write failed.
@@ -30,7 +30,7 @@ def write_file(path: str, value: str) -> None:
 
 
 def read_file(path: str) -> str:
-    """Reads a control file. Returns an empty string if it cannot be read."""
+    """Returns the content of a cgroup control file, or an empty string if it cannot be read."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -44,7 +44,7 @@ def read_file(path: str) -> str:
 
 
 def read_number(path: str) -> int:
-    """Reads a file that contains one number. Returns -1 for `max`."""
+    """Returns the number in a cgroup control file: -1 if the file says `max`, and 0 if it cannot be read."""
     text = read_file(path).strip()
     if text == "max":
         return -1
@@ -52,7 +52,7 @@ def read_number(path: str) -> int:
 
 
 def read_table(path: str) -> dict[str, int]:
-    """Reads a file with one key and number per line."""
+    """Parses a cgroup control file with a key and a number on each line, such as memory.stat, into a dict."""
     table: dict[str, int] = {}
     for line in read_file(path).splitlines():
         key, _, value = line.partition(" ")
@@ -116,10 +116,13 @@ def processes_below(directory: str) -> list[int]:
 
 
 class CgroupBackend(ABC):
-    """A set of named cgroups under one parent. Methods raise KernelError on failure."""
+    """The interface for managing containers' cgroups, whichever cgroup version the host uses.
+
+    Each cgroup is named by its path below the runtime's parent cgroup. Methods raise KernelError on failure.
+    """
 
     version = 0
-    oom_events = 1  # EPOLLIN
+    oom_events = 1  # The epoll event mask for a `watch_oom` descriptor: EPOLLIN.
     #: Whether device rules stop a container from opening device nodes that it creates.
     enforces_device_rules = False
 
@@ -132,31 +135,40 @@ class CgroupBackend(ABC):
         self.create(name)
 
     def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only NoCgroups overrides this
-        """Records the container's init process."""
+        """Records the PID of a container's init process, for the back end that tracks containers without cgroups."""
 
     @abstractmethod
     def open_for_clone(self, name: str) -> int:
-        """Returns a descriptor for CLONE_INTO_CGROUP, or -1 if the process must join the cgroup itself."""
+        """Opens the cgroup so that clone3 can start a process directly in it (CLONE_INTO_CGROUP).
+
+        Returns the file descriptor, or -1 if the new process must join the cgroup itself.
+        """
 
     @abstractmethod
     def join_paths(self, name: str) -> list[str]:
         """Returns the cgroup directories that a new container process must join."""
 
     def exec_paths(self, name: str) -> list[str]:
-        """Returns the cgroup directories that an exec process must join."""
+        """Returns the cgroup directories that an exec'd command must join to run in the container's cgroup."""
         return self.join_paths(name)
 
     def memory_paths(self, name: str) -> list[str]:
-        """Returns the fewest directories that a process must join to have its memory charged to the cgroup."""
+        """Returns the cgroup directories that a process must join to have its memory charged to this cgroup.
+
+        Directories that are not needed for memory accounting are left out.
+        """
         return self.exec_paths(name)
 
     @abstractmethod
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Returns the mounts for /sys/fs/cgroup: (directory, controllers) pairs on v1, [("", "cgroup2")] on v2."""
+        """Returns the cgroup file systems to mount under /sys/fs/cgroup in a container.
+
+        On cgroup v1, these are (directory, controllers) pairs. On v2, the result is [("", "cgroup2")].
+        """
 
     @abstractmethod
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
-        """Applies limits and returns warnings for those that the host does not support."""
+        """Applies resource limits to a cgroup, and returns a warning for each that the host does not support."""
 
     @abstractmethod
     def processes(self, name: str) -> list[int]:
@@ -172,7 +184,7 @@ class CgroupBackend(ABC):
 
     @abstractmethod
     def is_frozen(self, name: str) -> bool:
-        """Returns whether every process has stopped after `freeze`."""
+        """Returns whether the kernel has finished freezing every process in the cgroup after a call of `freeze`."""
 
     @abstractmethod
     def oom_kills(self, name: str) -> int:
@@ -180,7 +192,10 @@ class CgroupBackend(ABC):
 
     @abstractmethod
     def watch_oom(self, name: str) -> int:
-        """Returns a descriptor that signals `oom_events` when the cgroup may be out of memory, or -1."""
+        """Opens a file descriptor that signals when the cgroup may have run out of memory, or returns -1.
+
+        Watch the descriptor for the epoll events in `oom_events`, and then call `ran_out_of_memory`.
+        """
 
     def ran_out_of_memory(self, watched: int) -> bool:
         """Consumes an event on a `watch_oom` descriptor and returns whether it indicates an OOM kill."""
@@ -189,10 +204,10 @@ class CgroupBackend(ABC):
 
     @abstractmethod
     def stats(self, name: str) -> dict[str, int]:
-        """Returns resource usage, with the names and units of `protocol.ContainerStats`."""
+        """Returns the cgroup's resource usage, with the field names and units of `protocol.ContainerStats`."""
 
     def memory_in_use(self, name: str) -> int:  # noqa: ARG002
-        """Returns memory usage in bytes, excluding the page cache, or 0 if it is unknown."""
+        """Returns the cgroup's memory usage in bytes, excluding the page cache, or 0 if it is unknown."""
         return 0
 
     @abstractmethod
@@ -201,17 +216,18 @@ class CgroupBackend(ABC):
 
     @abstractmethod
     def names(self, below: str = "") -> list[str]:
-        """Returns the names of the cgroups directly under the parent, or under its descendant `below`."""
+        """Returns the names of the child cgroups of the runtime's parent cgroup, or of its descendant `below`."""
 
     @abstractmethod
     def remove_parent(self) -> bool:
-        """Removes the parent cgroup. Returns False if it is not empty."""
+        """Removes the runtime's parent cgroup. Returns False if it is not empty."""
 
 
 def swap_warnings(limits: LimitsPlan) -> list[str]:
-    """Returns the warnings for a swap limit that the kernel cannot enforce.
+    """Returns the warning to give when a container has a swap limit but the kernel has no swap accounting.
 
-    There is no warning for the implicit limit of twice the memory limit, because the user did not set it.
+    The list is empty for unlimited swap. It is also empty for the implicit limit of twice the memory limit, because the
+    user did not set that.
     """
     requested = limits["memory_swap_bytes"]
     if requested < 0 or requested == 2 * limits["memory_bytes"]:

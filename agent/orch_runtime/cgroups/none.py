@@ -31,16 +31,16 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class NoCgroups(CgroupBackend):
-    """A back end that tracks containers by their init process."""
+    """A cgroup back end for hosts where no cgroups can be created. It tracks containers by their init process."""
 
     version = 0
 
     def __init__(self) -> None:
-        # (PID, pidfd) by name, or (0, -1) if there is no process yet.
+        # The (PID, pidfd) of each container's init process by cgroup name, or (0, -1) if there is no process yet.
         self._init_processes: dict[str, tuple[int, int]] = {}
 
     def create(self, name: str) -> None:
-        """Registers the name."""
+        """Registers a container's cgroup name in memory, without creating a cgroup."""
         self._init_processes.setdefault(name, (0, -1))
 
     def adopt(self, name: str, pid: int) -> None:
@@ -52,19 +52,22 @@ class NoCgroups(CgroupBackend):
             self._init_processes[name] = (0, -1)
 
     def open_for_clone(self, name: str) -> int:  # noqa: ARG002
-        """Returns -1, because there is no cgroup."""
+        """Returns -1, because there is no cgroup in which clone3 could start the process."""
         return -1
 
     def join_paths(self, name: str) -> list[str]:  # noqa: ARG002
-        """Returns no paths."""
+        """Returns an empty list, because there are no cgroup directories for a container's process to join."""
         return []
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Returns no mounts, so /sys/fs/cgroup is empty in containers."""
+        """Returns no cgroup mounts, so /sys/fs/cgroup is empty in containers."""
         return []
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:  # noqa: ARG002
-        """Returns a warning for each kind of requested limit, except the default PID limit."""
+        """Applies no limits, because there is no cgroup, and returns a warning for each kind that was requested.
+
+        The default PID limit causes no warning.
+        """
         warnings = [
             f"{kind} limit not set: {_REASON}" for kind, keys in _LIMITS if any(limits.get(key) for key in keys)
         ]
@@ -81,7 +84,7 @@ class NoCgroups(CgroupBackend):
         return [int(pid) for pid in os.listdir("/proc") if pid.isdigit() and _pid_namespace(int(pid)) == namespace]
 
     def kill(self, name: str) -> None:
-        """Kills the init process, which makes the kernel kill the others."""
+        """Kills the container's init process, which makes the kernel kill the rest of its PID namespace."""
         _, pidfd = self._init_processes.get(name, (0, -1))
         if pidfd >= 0:
             try:
@@ -90,29 +93,35 @@ class NoCgroups(CgroupBackend):
                 return
 
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Refuses to freeze. SIGSTOP is not a substitute, because processes and their parents can observe it."""
+        """Raises KernelError when asked to freeze a container, which needs a cgroup. Thawing does nothing.
+
+        SIGSTOP is not a substitute, because processes and their parents can observe it.
+        """
         if frozen:
             raise KernelError("freeze", errno.ENOTSUP, f"{name}: {_REASON}")
 
     def is_frozen(self, name: str) -> bool:  # noqa: ARG002
-        """Returns False."""
+        """Returns False, because containers cannot be frozen without cgroups."""
         return False
 
     def oom_kills(self, name: str) -> int:  # noqa: ARG002
-        """Returns 0, because OOM kills are not counted."""
+        """Returns 0, because OOM kills cannot be counted without cgroups."""
         return 0
 
     def watch_oom(self, name: str) -> int:  # noqa: ARG002
-        """Returns -1, because OOM events are unavailable."""
+        """Returns -1 instead of a file descriptor, because there are no OOM events without cgroups."""
         return -1
 
     def stats(self, name: str) -> dict[str, int]:
-        """Sums usage from /proc. Shared memory is counted once per process."""
+        """Returns a container's CPU usage, memory usage and process count, summed over its processes in /proc.
+
+        Shared memory is counted once for each process.
+        """
         pids = self.processes(name)
         user = system = pages = 0
         for pid in pids:
             fields = stat_fields(pid)
-            if len(fields) > 14:  # starts at field 3; fields 14 to 17 are utime, stime, cutime and cstime
+            if len(fields) > 14:  # The list starts at field 3. Fields 14 to 17 are utime, stime, cutime and cstime.
                 user += int(fields[11]) + int(fields[13])
                 system += int(fields[12]) + int(fields[14])
             sizes = read_file(f"/proc/{pid}/statm").split()
@@ -129,18 +138,21 @@ class NoCgroups(CgroupBackend):
         }
 
     def remove(self, name: str) -> bool:
-        """Unregisters the name."""
+        """Forgets a container's cgroup name and closes the pidfd of its init process. Always returns True."""
         _, pidfd = self._init_processes.pop(name, (0, -1))
         if pidfd >= 0:
             os.close(pidfd)
         return True
 
     def names(self, below: str = "") -> list[str]:  # noqa: ARG002
-        """Returns the registered names. After a restart, these are the adopted containers."""
+        """Returns the cgroup names that are registered in memory.
+
+        After a restart of the supervisor, these are the names of the containers that it has adopted.
+        """
         return list(self._init_processes)
 
     def remove_parent(self) -> bool:
-        """Returns True, because there is no parent to remove."""
+        """Does nothing and returns True, because there is no parent cgroup to remove."""
         return True
 
 

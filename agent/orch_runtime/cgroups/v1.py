@@ -37,7 +37,7 @@ _UNLIMITED = 1 << 60
 
 
 class CgroupV1(CgroupBackend):
-    """A back end that creates a cgroup with the same name in each controller hierarchy."""
+    """The cgroup v1 back end, which gives a container a cgroup of the same name in each controller's hierarchy."""
 
     version = 1
 
@@ -51,8 +51,8 @@ class CgroupV1(CgroupBackend):
             # Controllers that share a hierarchy, such as cpu and cpuacct, can only be mounted together.
             together = [other for other in self._roots if mounts[other] == mounts[name]]
             self._mounts[os.path.basename(mounts[name])] = ",".join(together)
-        # The cpuset hierarchy is used only for pinned containers, because a cpuset must be populated
-        # before a process can join it.
+        # The cpuset hierarchy is used only for containers that are pinned to CPUs or memory nodes, because a cpuset
+        # must be populated before a process can join it.
         self._cpuset = mounts["cpuset"] + parent if "cpuset" in mounts else ""
         self._cpuset_mount = mounts.get("cpuset", "")
         for directory in self._directories:
@@ -78,21 +78,21 @@ class CgroupV1(CgroupBackend):
         return -1
 
     def join_paths(self, name: str) -> list[str]:
-        """Returns the cgroup's directory in each hierarchy."""
+        """Returns the cgroup's directory in each v1 hierarchy, all of which a new container process must join."""
         return [f"{directory}/{name}" for directory in self._directories]
 
     def exec_paths(self, name: str) -> list[str]:
-        """Returns `join_paths`, plus the container's cpuset if it has one."""
+        """Returns the cgroup directories that an exec'd command must join, including the container's cpuset, if any."""
         own = f"{self._cpuset}/{name}"
         paths = self.join_paths(name)
         return [*paths, own] if self._cpuset and os.path.exists(own) else paths
 
     def memory_paths(self, name: str) -> list[str]:
-        """Returns the directory in the memory hierarchy."""
+        """Returns the cgroup's directory in the memory hierarchy, or an empty list if that is not mounted."""
         return [self._path("memory", name)] if "memory" in self._roots else []
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Returns one mount per hierarchy."""
+        """Returns (directory name, controllers) for each v1 hierarchy to mount in a container's /sys/fs/cgroup."""
         return list(self._mounts.items())
 
     def _set_memory(self, name: str, limits: LimitsPlan, warnings: list[str]) -> None:
@@ -113,7 +113,10 @@ class CgroupV1(CgroupBackend):
             write_file(f"{directory}/memory.soft_limit_in_bytes", str(limits["memory_reservation_bytes"]))
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
-        """Applies the given limits and leaves the others unchanged."""
+        """Writes the given resource limits to the cgroup, and leaves its other limits unchanged.
+
+        Returns warnings for the limits that the host does not support.
+        """
         warnings: list[str] = []
         self._set_memory(name, limits, warnings)
         cpu = self._path("cpu", name)
@@ -168,11 +171,17 @@ class CgroupV1(CgroupBackend):
                         raise
 
     def processes(self, name: str) -> list[int]:
-        """Returns the PIDs from the first hierarchy, since all hierarchies have the same members."""
+        """Returns the PIDs in the cgroup and its descendants.
+
+        Only the first hierarchy is read, since all hierarchies have the same members.
+        """
         return processes_below(f"{self._directories[0]}/{name}")
 
     def kill(self, name: str) -> None:
-        """Freezes the cgroup to prevent forks, sends SIGKILL to every process, and thaws it to deliver the signals."""
+        """Kills every process in the cgroup with SIGKILL.
+
+        The cgroup is frozen first to prevent forks, and thawed afterwards so that the signals are delivered.
+        """
         freezer = self._path("freezer", name)
         if freezer:
             self.freeze(name, frozen=True)
@@ -185,7 +194,7 @@ class CgroupV1(CgroupBackend):
             self.freeze(name, frozen=False)
 
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Writes freezer.state; freezing may take a few ms to complete."""
+        """Freezes or thaws the cgroup through freezer.state. Freezing may take a few milliseconds to complete."""
         freezer = self._path("freezer", name)
         if not freezer:
             raise KernelError("freeze", errno.ENOTSUP, "the freezer controller is not mounted")
@@ -196,16 +205,19 @@ class CgroupV1(CgroupBackend):
                 raise
 
     def is_frozen(self, name: str) -> bool:
-        """Reads freezer.state."""
+        """Returns whether freezer.state reports that all of the cgroup's processes are frozen."""
         return read_file(f"{self._path('freezer', name)}/freezer.state").strip() == "FROZEN"
 
     def oom_kills(self, name: str) -> int:
-        """Returns the OOM kill counter. An exit code alone does not identify an OOM kill."""
+        """Returns the number of processes that the OOM killer has killed in the cgroup.
+
+        The counter is needed because an exit code alone does not identify an OOM kill.
+        """
         directory = self._path("memory", name)
         return read_table(f"{directory}/memory.oom_control").get("oom_kill", 0) if directory else 0
 
     def watch_oom(self, name: str) -> int:
-        """Registers an eventfd on memory.oom_control."""
+        """Returns an eventfd that becomes readable when the cgroup runs out of memory, or -1 if that is unavailable."""
         directory = self._path("memory", name)
         if not directory:
             return -1
@@ -224,7 +236,7 @@ class CgroupV1(CgroupBackend):
         return event
 
     def stats(self, name: str) -> dict[str, int]:
-        """Reads usage from every hierarchy."""
+        """Returns the cgroup's CPU, memory, PID and block I/O usage, keyed as in `protocol.ContainerStats`."""
         result: dict[str, int] = {}
         cpuacct, cpu, pids = (self._path(controller, name) for controller in ("cpuacct", "cpu", "pids"))
         if cpuacct:
@@ -255,7 +267,7 @@ class CgroupV1(CgroupBackend):
         limit = read_number(f"{directory}/memory.limit_in_bytes")
         return {
             "memory_usage_bytes": usage,
-            # cAdvisor's definition: memory that cannot be reclaimed cheaply.
+            # This is cAdvisor's definition of the working set: memory that cannot be reclaimed cheaply.
             "memory_working_set_bytes": max(usage - table.get("total_inactive_file", 0), 0),
             "memory_rss_bytes": table.get("total_rss", 0),
             "memory_cache_bytes": table.get("total_cache", 0),
@@ -265,7 +277,7 @@ class CgroupV1(CgroupBackend):
         }
 
     def memory_in_use(self, name: str) -> int:
-        """Reads memory.usage_in_bytes and memory.stat."""
+        """Returns the cgroup's memory usage in bytes without the page cache, or 0 without a memory controller."""
         directory = self._path("memory", name)
         if not directory:
             return 0
@@ -274,7 +286,7 @@ class CgroupV1(CgroupBackend):
         return max(read_number(f"{directory}/memory.usage_in_bytes") - files, 0)
 
     def remove(self, name: str) -> bool:
-        """Removes the cgroup from every hierarchy."""
+        """Removes the cgroup from every hierarchy. Returns False if it is still busy in any of them."""
         removed = [remove_tree(f"{directory}/{name}") for directory in self._directories_with_cpuset()]
         return all(removed)
 
@@ -284,11 +296,14 @@ class CgroupV1(CgroupBackend):
         return self._directories
 
     def names(self, below: str = "") -> list[str]:
-        """Returns names found in any hierarchy."""
+        """Returns the names of the child cgroups of the runtime's parent cgroup, or of its descendant `below`.
+
+        A name is included if it exists in any hierarchy.
+        """
         return list(dict.fromkeys(name for root in self._directories for name in list_cgroups(f"{root}/{below}")))
 
     def remove_parent(self) -> bool:
-        """Removes the parent cgroup and any empty ancestors."""
+        """Removes the runtime's parent cgroup and its empty ancestors. Returns False if the parent is still in use."""
         removed = [
             remove_with_ancestors(directory, directory.removesuffix(self._parent))
             for directory in self._directories_with_cpuset()
@@ -297,7 +312,7 @@ class CgroupV1(CgroupBackend):
 
 
 def _set_memory_and_swap(directory: str, memory_bytes: int, total_bytes: int) -> None:
-    """Sets the memory limit and the memory-plus-swap limit, or neither."""
+    """Sets a cgroup's memory limit and its memory-plus-swap limit. If either write fails, neither is changed."""
     memory_file = f"{directory}/memory.limit_in_bytes"
     total_file = f"{directory}/memory.memsw.limit_in_bytes"
     values = {memory_file: memory_bytes, total_file: total_bytes}

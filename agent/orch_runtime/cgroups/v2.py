@@ -29,15 +29,16 @@ _CONTROLLERS = ("memory", "cpu", "pids", "io", "cpuset")
 
 
 def shares_to_weight(shares: int) -> int:
-    """Converts cpu.shares (default 1024, also given as 0) to cpu.weight (1 to 10000, default 100).
+    """Converts cgroup v1's cpu.shares to cgroup v2's cpu.weight (1 to 10000).
 
-    A linear map between the ranges would turn the default into 39, and so punish tasks that reserve a CPU.
+    The default of 1024 shares, which may also be given as 0, becomes the default weight of 100. A linear map between
+    the two ranges would turn it into 39, and so penalise tasks that reserve a CPU.
     """
     return min(max((shares or 1024) * 100 // 1024, 1), 10_000)
 
 
 def io_weight(weight: int) -> int:
-    """Converts blkio.weight (10 to 1000; 0: the default) to io.weight (1 to 10000)."""
+    """Converts cgroup v1's blkio.weight (10 to 1000, or 0 for the default) to v2's io.weight (1 to 10000)."""
     return 100 if weight == 0 else 1 + (weight - 10) * 9999 // 990
 
 
@@ -46,7 +47,7 @@ def _or_max(value: int) -> str:
 
 
 class CgroupV2(CgroupBackend):
-    """A back end for the unified hierarchy."""
+    """The cgroup back end for hosts that use cgroup v2 (the unified hierarchy)."""
 
     version = 2
     enforces_device_rules = True
@@ -62,7 +63,10 @@ class CgroupV2(CgroupBackend):
         self.controllers = self._delegate()
 
     def _delegate(self) -> set[str]:
-        """Enables the controllers from the root down to the parent, and returns those that are available there."""
+        """Enables the controllers in cgroup.subtree_control, from the root cgroup down to the runtime's parent cgroup.
+
+        Returns the controllers that containers' cgroups can use as a result.
+        """
         path = self._mount
         for part in ["", *self._parent.strip("/").split("/")]:
             path = f"{path}/{part}" if part else path
@@ -90,25 +94,25 @@ class CgroupV2(CgroupBackend):
         write_file(f"{self._directory}/{name}/cgroup.subtree_control", enabled)
 
     def open_for_clone(self, name: str) -> int:
-        """Opens the cgroup's directory."""
+        """Opens the cgroup's directory, so that clone3 can start a process directly in it (CLONE_INTO_CGROUP)."""
         return os.open(f"{self._directory}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def join_paths(self, name: str) -> list[str]:  # noqa: ARG002
-        """Returns no paths, because processes are cloned directly into the cgroup."""
+        """Returns no cgroup directories to join, because clone3 starts a container's process directly in its cgroup."""
         return []
 
     def exec_paths(self, name: str) -> list[str]:
-        """Returns the cgroup's directory."""
+        """Returns the cgroup's directory, which an exec'd command must join."""
         return [f"{self._directory}/{name}"]
 
     def container_mounts(self) -> list[tuple[str, str]]:
-        """Returns the one cgroup2 mount."""
+        """Returns the single cgroup2 file system to mount at /sys/fs/cgroup in a container."""
         return [("", "cgroup2")]
 
     def set_limits(self, name: str, limits: LimitsPlan) -> list[str]:
-        """Applies the given limits and returns warnings for controllers that are not delegated."""
+        """Writes the given resource limits to the cgroup. Returns warnings for controllers that are not delegated."""
         directory = f"{self._directory}/{name}"
-        writes: list[tuple[str, str, str]] = []  # controller, file, value
+        writes: list[tuple[str, str, str]] = []  # Each entry is (controller, file, value).
         if "memory_bytes" in limits:
             writes.append(("memory", "memory.max", _or_max(limits["memory_bytes"])))
         if "memory_swap_bytes" in limits and "memory_bytes" in limits:
@@ -153,7 +157,10 @@ class CgroupV2(CgroupBackend):
         return writes
 
     def _block_writes(self, directory: str, requested: list[list[str | int]]) -> list[tuple[str, str, str]]:
-        """Returns the writes that clear the current per-device limits and then set the requested ones."""
+        """Returns the control file writes that replace the cgroup's per-device I/O limits with the requested ones.
+
+        Each write is (controller, file, value). The current limits are cleared first.
+        """
         writes = [
             ("io", "io.max", f"{line.split()[0]} rbps=max wbps=max riops=max wiops=max")
             for line in read_file(f"{directory}/io.max").splitlines()
@@ -184,23 +191,26 @@ class CgroupV2(CgroupBackend):
         return processes_below(f"{self._directory}/{name}")
 
     def kill(self, name: str) -> None:
-        """Writes cgroup.kill, which also handles frozen processes and concurrent forks."""
+        """Kills every process in the cgroup through cgroup.kill, even if it is frozen or forking."""
         write_file(f"{self._directory}/{name}/cgroup.kill", "1")
 
     def freeze(self, name: str, *, frozen: bool) -> None:
-        """Writes cgroup.freeze."""
+        """Freezes or thaws the cgroup's processes by writing cgroup.freeze."""
         write_file(f"{self._directory}/{name}/cgroup.freeze", "1" if frozen else "0")
 
     def is_frozen(self, name: str) -> bool:
-        """Reads cgroup.events."""
+        """Returns whether cgroup.events reports that all of the cgroup's processes are frozen."""
         return read_table(f"{self._directory}/{name}/cgroup.events").get("frozen") == 1
 
     def oom_kills(self, name: str) -> int:
-        """Reads memory.events."""
+        """Returns the number of processes that the OOM killer has killed in the cgroup, from memory.events."""
         return read_table(f"{self._directory}/{name}/memory.events").get("oom_kill", 0)
 
     def watch_oom(self, name: str) -> int:
-        """Opens memory.events, which signals EPOLLPRI whenever a counter changes."""
+        """Opens the cgroup's memory.events to watch for OOM kills, and returns its descriptor, or -1 on failure.
+
+        The descriptor signals EPOLLPRI whenever any counter in the file changes.
+        """
         try:
             fd = os.open(f"{self._directory}/{name}/memory.events", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -210,7 +220,10 @@ class CgroupV2(CgroupBackend):
         return fd
 
     def ran_out_of_memory(self, watched: int) -> bool:
-        """Returns whether the OOM kill count has risen. Most events only mean that a limit was reached."""
+        """Returns whether the OOM kill count has risen since the `watch_oom` descriptor was last read.
+
+        Most events on the descriptor only mean that a memory limit was reached.
+        """
         before = self._kills[watched]
         for line in os.pread(watched, 4096, 0).splitlines():
             if line.startswith(b"oom_kill "):
@@ -254,7 +267,7 @@ class CgroupV2(CgroupBackend):
         return result
 
     def memory_in_use(self, name: str) -> int:
-        """Reads memory.current and memory.stat."""
+        """Returns the cgroup's memory usage in bytes, excluding the page cache."""
         directory = f"{self._directory}/{name}"
         table = read_table(f"{directory}/memory.stat")
         return max(
@@ -266,9 +279,9 @@ class CgroupV2(CgroupBackend):
         return remove_tree(f"{self._directory}/{name}")
 
     def names(self, below: str = "") -> list[str]:
-        """Returns the names of the cgroups under the parent."""
+        """Returns the names of the child cgroups of the runtime's parent cgroup, or of its descendant `below`."""
         return list_cgroups(f"{self._directory}/{below}")
 
     def remove_parent(self) -> bool:
-        """Removes the parent cgroup and any empty ancestors."""
+        """Removes the runtime's parent cgroup and its empty ancestors. Returns False if the parent is still in use."""
         return remove_with_ancestors(self._directory, self._mount)

@@ -1,1 +1,4 @@
-"""Code that runs between clone3 and execve. It must stay simple, because Python's fork handlers have not run."""
+"""The code that sets up a container or an exec'd command in a forked child, between clone3 and execve.
+
+It must stay simple, because Python's fork handlers have not run.
+"""

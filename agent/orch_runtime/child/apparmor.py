@@ -9,7 +9,9 @@ from orch_runtime.errors import SetupFailed
 
 
 def request_profile(name: str | None) -> None:
-    """Confines the next program that this process or a fork of it executes. Requires the host's /proc.
+    """Requests an AppArmor profile for the next program that this process, or a fork of it, executes.
+
+    Does nothing if `name` is empty. The host's /proc must be visible.
 
     Call this before dropping capabilities. Otherwise newer kernels stack the profile on `unconfined`, and its rules
     about peers no longer match.

@@ -1,11 +1,12 @@
-"""A supervised container's init process, from clone3 to execve.
+"""Sets up a container in the forked child that becomes its init process, from clone3 to execve.
 
-It communicates with the supervisor over a SOCK_SEQPACKET pair. It sends `P` (prepared), `R` (ready, with warnings and
-the terminal master, if any), `X` (about to execute) or `E` (failed). It receives the marshalled plan with descriptors,
-and then `S` (start). The socket is close-on-exec, so end of file after `X` means that the program is running.
+The child communicates with the supervisor over a SOCK_SEQPACKET pair. It sends `P` (prepared), `R` (ready, with
+warnings and the terminal master, if any), `X` (about to execute) or `E` (failed). It receives the marshalled plan (the
+container's configuration) with descriptors, and then `S` (start). The socket is close-on-exec, so end of file after `X`
+means that the program is running.
 
-If the supervisor dies, the state file decides what happens. A container that was committed as running starts on its
-own. Otherwise the child exits.
+If the supervisor dies, the container's state file decides what happens. If the file records the container as running,
+the child starts it without waiting for `S`. Otherwise the child exits.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ START_ERROR_FILE = "start-error"
 
 
 class PreparedChild:
-    """The state that a child inherits or sets up before it receives its plan."""
+    """The sockets and file descriptors that a pre-forked child has before it learns which container to become."""
 
     def __init__(self, channel: socket.socket, host_mounts_fd: int, base: str, *, has_netns: bool) -> None:
         self.channel = channel
@@ -56,9 +57,11 @@ class PreparedChild:
         self.own_mounts_fd = -1
         self.sysctl_fd = -1
         self.has_netns = has_netns
-        #: The container's state directory on the host; -1 before the plan arrives and while it is hidden.
+        #: A descriptor for the container's state directory on the host. It is -1 before the plan arrives, and after
+        #: `hide_host_directories`.
         self.directory_fd = -1
-        #: The sockets that hold the hidden state directory. A pooled child creates them before its plan arrives.
+        #: The socket pair in whose queue `hide_host_directories` parks the descriptor of the state directory. A pooled
+        #: child creates it before its plan arrives.
         self.socket_pair: tuple[socket.socket, socket.socket]
         self._hidden: socket.socket | None = None
 
@@ -76,12 +79,19 @@ class PreparedChild:
             os.close(self.sysctl_fd)
 
     def close_all_but_channel(self) -> None:
-        """Leaves no descriptor of the host for a program of the image to take, not even the hidden one."""
+        """Closes all descriptors except the standard streams and the socket to the supervisor.
+
+        This includes the hidden state directory, so that an executable from the image cannot take any descriptor that
+        leads to the host.
+        """
         self._hidden = None
         close_all_except(self.channel.fileno())
 
     def state_directory(self) -> int:
-        """Returns the state directory, or -1. The process must not execute a program afterwards."""
+        """Returns a descriptor for the container's state directory on the host, or -1 if there is none.
+
+        If the descriptor was hidden, it is retrieved, so the process must not execute a program afterwards.
+        """
         if self._hidden is None:
             return self.directory_fd
         _, descriptors, _, _ = socket.recv_fds(self._hidden, 1, 1)
@@ -99,7 +109,12 @@ def run_container_child(
     has_netns: bool,
     own_cgroup: bool,
 ) -> None:
-    """Prepares the child, waits for a plan and executes the container's program. Never returns."""
+    """Turns this forked process into a container. It is the child's main function, and never returns.
+
+    The child joins its cgroups and mounts the kernel file systems in advance. It then waits for the supervisor to send
+    a plan (the container's configuration), finishes the set-up and executes the container's command. A failure is
+    reported to the supervisor.
+    """
     exit_code = CANNOT_EXECUTE
     channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET, 0, channel_fd)
     prepared = PreparedChild(channel, host_mounts_fd, base, has_netns=has_netns)
@@ -142,9 +157,11 @@ def _report(prepared: PreparedChild, exit_code: int, message: str) -> None:
 
 
 def _receive_plan(channel: socket.socket) -> tuple[Plan, list[int]]:
-    """Waits for the plan and returns it with its descriptors.
+    """Waits for the supervisor to send the container's plan, and returns it with the attached descriptors.
 
-    These are the state directory, stdin, stdout, stderr, netns, userns and idmap, with -1 for any that are absent.
+    The descriptors are the state directory, stdin, stdout, stderr, the network namespace, the user namespace and the
+    user namespace for idmapped mounts, with -1 for any that are absent. The process exits if the supervisor closes the
+    socket instead.
     """
     data = b""
     for _ in range(2):
@@ -198,8 +215,9 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
         rename_process(b"orch-init")
     if plan["oom_score_adj"]:
         set_oom_score(plan["oom_score_adj"], warnings)
-    _enter_network(prepared, plan, netns_fd)  # before mounting sysfs, which is tied to the network namespace
-    if "hooks" not in plan:  # otherwise `run_hooks` requests it, so that it does not confine them
+    # This must precede mounting sysfs, which is tied to the network namespace.
+    _enter_network(prepared, plan, netns_fd)
+    if "hooks" not in plan:  # With hooks, `run_hooks` requests the profile later, so that it does not confine them.
         apparmor.request_profile(process.get("apparmor"))
     _enter_root(prepared, plan, userns_fd, idmap_fd)
     uid, gid, groups, home = identity.resolve_user(process["user"])
@@ -219,7 +237,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     channel = prepared.channel
     _await_start(channel, directory_fd, warnings, master)
     prepared.hide_host_directories()
-    if not plan["init"]:  # otherwise `run_init` gives the program its session
+    if not plan["init"]:  # With an init process, `run_init` creates the session for the container's command.
         os.setsid()
     userns.enter(userns_fd, process.get("userns"), groups)
     identity.confine(process, uid, gid, groups, last_capability())
@@ -252,7 +270,7 @@ def _notify(channel: socket.socket, message: bytes) -> None:
 
 
 def _await_start(channel: socket.socket, directory_fd: int, warnings: list[str], master: int) -> None:
-    # In a forked child, the first use of the JSON encoder copies many pages.
+    # Avoid the JSON encoder if possible, because its first use in a forked child copies many pages.
     ready = READY + (json.dumps(warnings).encode() if warnings else b"[]")
     try:
         if master < 0:
@@ -273,7 +291,7 @@ def _await_start(channel: socket.socket, directory_fd: int, warnings: list[str],
 
 
 def committed_as_running(directory_fd: int) -> bool:
-    """Returns whether the state files record the container as running."""
+    """Returns whether the state files in a container's state directory record the container as running."""
     for name in ("status.json", "state.json"):
         try:
             fd = os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory_fd)

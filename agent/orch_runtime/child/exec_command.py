@@ -39,14 +39,14 @@ def run_exec_child(
     is_streaming: bool,
     reap: bool,
 ) -> None:
-    """Enters the container and executes the command. Never returns.
+    """Enters a running container and executes an exec command there. It runs in a forked child, and never returns.
 
-    The command gets the three streams, or a new terminal whose master is sent over the socket `console`.
-    A failure is written to `status` as JSON. End of file without data means success.
+    The command gets `stdin`, `stdout` and `stderr`, or a new terminal whose master is sent over the socket `console`. A
+    failure is written to the descriptor `status` as JSON. End of file without data means success.
 
     With `is_streaming`, the command may outlive the supervisor. `status` is then a socket, and the child waits on it
-    until the supervisor has recorded the command. With `reap`, this process becomes a reaper and runs the command as
-    its child.
+    until the supervisor has recorded the command. With `reap`, this process runs the command as its child, and
+    afterwards kills any processes that the command has left behind.
     """
     exit_code = CANNOT_EXECUTE
     shortages = SHORTAGES
@@ -63,7 +63,9 @@ def run_exec_child(
         if reap:
             reaper.fork_below_reaper()
             os.setsid()
-        shortages = frozenset({errno.ENFILE})  # from here, the container's own files and limits can cause the others
+        # From here on, the container's own files and limits can cause the other errors, so they no longer show that the
+        # node is out of resources.
+        shortages = frozenset({errno.ENFILE})
         uid, gid, groups, home = identity.resolve_user(process["user"])
         host_uid, host_gid = userns.host_owner(process, uid, gid)
         execute.enter_working_directory(process["cwd"], create=False)
@@ -84,7 +86,9 @@ def run_exec_child(
             _die_with_supervisor(status)
         identity.load_deferred_filter(process)
         execute.reset_signals()
-        shortages |= {errno.EAGAIN}  # RLIMIT_NPROC counts the user's processes in all containers
+        # EAGAIN from execve is not the container's fault, because RLIMIT_NPROC counts the user's processes in all
+        # containers.
+        shortages |= {errno.EAGAIN}
         execute.execute(process["args"], env)
     except BaseException as error:
         if isinstance(error, SetupFailed):
@@ -98,9 +102,12 @@ def run_exec_child(
 
 
 def _die_with_supervisor(status: int) -> None:
-    """Makes this process die with the supervisor, which enforces its timeout and delivers its result."""
+    """Arranges for this command to be killed when the supervisor dies.
+
+    The supervisor enforces the command's timeout and delivers its result, so the command must not outlive it.
+    """
     kernel.prctl(kernel.PR_SET_PDEATHSIG, signal.SIGKILL)
-    # No signal comes if the supervisor has died already. Its end of the pipe is closed then.
+    # No signal is sent if the supervisor has already died. In that case, its end of the status pipe is closed.
     watcher = select.poll()
     watcher.register(status, 0)
     if watcher.poll(0):

@@ -1,4 +1,4 @@
-"""The final steps of every child: standard streams, working directory, signals and execve."""
+"""The last steps before a container's command runs: standard streams, working directory, signals and execve."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_kernel import process as kernel
 from orch_runtime.errors import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-#: The signals that the supervisor ignores, because Python or its parent set them so.
+#: The signals that the supervisor ignores, either by Python's default or as inherited from its parent.
 _IGNORED_SIGNALS = [int(number) for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN]
 _NO_SIGNALS = bytes(128)  # an empty sigset_t
 
@@ -22,7 +22,10 @@ _set_mask = calls.function("sigprocmask", c_int, c_char_p, c_void_p)
 
 
 def environment(entries: list[str], home: str) -> dict[str, str]:
-    """Returns the program's environment. As in Docker, HOME defaults to the value in /etc/passwd."""
+    """Converts `NAME=value` entries into the environment of a container's process.
+
+    As in Docker, HOME defaults to `home`, the user's home directory from /etc/passwd.
+    """
     result: dict[str, str] = {}
     for entry in entries:
         name, _, value = entry.partition("=")
@@ -59,9 +62,10 @@ def _is_null(status: os.stat_result) -> bool:
 
 
 def _open_null(number: int) -> int:
-    """Opens the container's own /dev/null for standard descriptor `number`.
+    """Opens the container's own /dev/null, to be used as the standard descriptor `number`.
 
-    The container may have removed it, or replaced it with a link to a descriptor that leads to the host.
+    The container may have removed the device, or replaced it with a link to a descriptor that leads to the host. In
+    that case, stdin gets an empty pipe instead, and stdout or stderr raises SetupFailed.
     """
     try:
         fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY | os.O_NONBLOCK)
@@ -81,10 +85,11 @@ def _open_null(number: int) -> int:
 
 
 def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None:
-    """Installs the descriptors as stdin, stdout and stderr. Call this inside the container's root.
+    """Installs three descriptors as this process's stdin, stdout and stderr. Call this inside the container's root.
 
-    The container's own /dev/null replaces -1 and the host's /dev/null, which fchmod(2) could modify. Pipes are chowned
-    to the program's user so that a non-root program can open /dev/stdout.
+    A descriptor that is -1 is replaced with the container's own /dev/null. So is the host's /dev/null, which the
+    container could otherwise modify with fchmod(2). Pipes are chowned to `uid` and `gid`, so that a non-root process
+    can open /dev/stdout.
 
     Raises:
         SetupFailed: Output must be discarded but the container has no /dev/null.
@@ -102,21 +107,22 @@ def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None
 
 
 def reset_signals() -> None:
-    """Resets and unblocks all signals.
+    """Restores the default handling of signals and unblocks them all, in preparation for execve.
 
-    Python ignores some, and ignored or blocked signals stay that way across execve.
+    Python ignores some signals, and ignored or blocked signals stay that way across execve.
     """
-    # The functions of the `signal` module convert their results to enums, which takes 0.3 ms in a forked child.
+    # Call libc directly. The functions of the `signal` module convert their results to enums, which takes 0.3 ms in a
+    # forked child.
     for number in (signal.SIGINT, *_IGNORED_SIGNALS):
         _set_handler(number, None)
     _set_mask(signal.SIG_SETMASK, _NO_SIGNALS, None)
 
 
 def execute(args: list[str], env: dict[str, str]) -> None:
-    """Executes the program, searching the PATH in `env`.
+    """Replaces this process with the command `args`, searching the PATH in `env` for the executable.
 
     Raises:
-        SetupFailed: The program does not exist (exit code 127) or cannot be executed (126).
+        SetupFailed: The executable does not exist (exit code 127) or cannot be executed (126).
     """
     program = args[0]
     if "/" in program:

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from orch_runtime.plan import ProcessPlan, UserPlan
 
 _MAX_FILE_BYTES = 1 << 20
-# setresuid(2) treats the next value as "keep the current ID", which would leave the process running as root.
+# The highest valid ID. setresuid(2) treats the next value as "keep the current ID", which would leave the process
+# running as root.
 _MAX_ID = (1 << 32) - 2
 # Positions in a line of passwd(5) and of group(5).
 _NAME, _ID = 0, 2
@@ -26,11 +27,15 @@ _MEMBERS = 3
 
 
 def _lines(path: str) -> list[list[str]]:
-    """Reads a colon-separated file in the container. A missing, special or oversized file counts as empty."""
+    """Returns the fields of each line of a colon-separated file in the container, such as /etc/passwd.
+
+    A missing, special or oversized file counts as empty.
+    """
     root = os.open("/", os.O_PATH)
     try:
         fd = open_confined(root, path)
-    except BlockingIOError as error:  # without the file, the user would get other groups
+    # Another process holds a lease on the file. Treating it as empty would give the user the wrong groups.
+    except BlockingIOError as error:
         raise SetupFailed(f"cannot read the container's {path}: {error.strerror}") from error
     except OSError:
         return []
@@ -46,7 +51,7 @@ def _lines(path: str) -> list[list[str]]:
 
 
 def _number(text: str) -> int:
-    """Returns a user or group ID, or -1 if the text is not one."""
+    """Parses a numeric user or group ID. Returns -1 if the text is not a valid ID."""
     is_short_number = text.isascii() and text.isdigit() and len(text) <= 10
     if is_short_number and int(text) <= _MAX_ID:
         return int(text)
@@ -72,7 +77,10 @@ def _group_numbers(names: list[str]) -> list[int]:
 
 
 def _find_account(name: str, uid: int) -> list[str] | None:
-    """Returns the line of /etc/passwd with this name, or else with this UID. "" and -1 match nothing."""
+    """Returns the fields of the container's /etc/passwd entry with this name, or else with this UID.
+
+    An empty name and a UID of -1 match nothing. Returns None if there is no match.
+    """
     accounts = [entry for entry in _lines("/etc/passwd") if len(entry) > _HOME]
     for entry in accounts:
         if name and entry[_NAME] == name:
@@ -100,13 +108,14 @@ def _memberships(groups: list[list[str]], user_name: str) -> list[int]:
 
 
 def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
-    """Returns (UID, GID, supplementary GIDs, home), using /etc/passwd and /etc/group in the current root.
+    """Resolves a container's user to (UID, GID, supplementary GIDs, home directory).
 
-    This follows Docker. A numeric user that is not in /etc/passwd gets GID 0. Supplementary groups come from /etc/group
-    unless a group was specified. They include the primary group, so that a setgid program cannot drop it.
+    Names are looked up in /etc/passwd and /etc/group of the current root, by Docker's rules. A numeric user that is not
+    in /etc/passwd gets GID 0. Supplementary groups come from /etc/group unless a group was specified. They include the
+    primary group, so that a setgid program cannot drop it.
 
     Raises:
-        SetupFailed: A name is unknown.
+        SetupFailed: A user or group name is unknown.
     """
     uid, gid = user["uid"], user["gid"]
     groups = [*user["additional_gids"], *_group_numbers(user["groups"])]
@@ -140,7 +149,11 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
 
 
 def set_rlimits(rlimits: list[list[int]], warnings: list[str]) -> None:
-    """Sets resource limits. Without CAP_SYS_RESOURCE, they are clamped to the current hard limit with a warning."""
+    """Sets this process's rlimits from [resource number, soft, hard] entries.
+
+    A limit that cannot be raised without CAP_SYS_RESOURCE is clamped to the current hard limit, and a message is added
+    to `warnings`.
+    """
     for number, soft, hard in rlimits:
         try:
             resource.setrlimit(number, (soft, hard))
@@ -167,9 +180,10 @@ def _set_groups(groups: list[int], gid: int) -> None:
 
 
 def confine(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_capability: int) -> None:
-    """Sets the supplementary groups, GID, UID and capabilities, in the order that the kernel requires.
+    """Drops this process's privileges to the container's groups, GID, UID and capabilities.
 
-    Without no_new_privs, loading a seccomp filter needs CAP_SYS_ADMIN, so the filter is loaded first.
+    The steps are in the order that the kernel requires. If the container does not have no_new_privs, loading its
+    seccomp filter needs CAP_SYS_ADMIN, so the filter is loaded first. Otherwise `load_deferred_filter` loads it later.
     """
     if not process["no_new_privileges"]:
         _load_seccomp(process)
@@ -178,7 +192,8 @@ def confine(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_ca
     _set_groups(groups, gid)
     os.setresgid(gid, gid, gid)
     if uid != 0:
-        kernel.prctl(kernel.PR_SET_KEEPCAPS, 1)  # leaving root would clear the permitted set
+        # Switching from root to another user would otherwise clear the permitted set.
+        kernel.prctl(kernel.PR_SET_KEEPCAPS, 1)
     os.setresuid(uid, uid, uid)
     permitted = masks["permitted"]
     effective = masks["effective"]
@@ -194,7 +209,10 @@ def confine(process: ProcessPlan, uid: int, gid: int, groups: list[int], last_ca
 
 
 def load_deferred_filter(process: ProcessPlan) -> None:
-    """Loads the seccomp filter unless `confine` already did. Call this late, so that little code runs under it."""
+    """Loads the container's seccomp filter, unless `confine` has already loaded it.
+
+    Call this just before execve, so that as little of the runtime's code as possible runs under the filter.
+    """
     if process["no_new_privileges"]:
         _load_seccomp(process)
 

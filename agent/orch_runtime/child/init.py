@@ -1,8 +1,8 @@
-"""A minimal PID 1 for `init: true`.
+"""A minimal init process (PID 1) for containers with `init: true`.
 
-It starts the program, forwards signals, reaps orphans and exits with the program's code. It is a copy of a fork server
-that never calls execve, so it uses little private memory. Its /proc/PID leads to the host's interpreter, so the
-container must not be able to inspect it.
+It starts the container's command, forwards signals, reaps orphans and exits with the command's exit code. It is a fork
+of the runtime's fork server that never calls execve, so it uses little private memory. Its /proc/PID leads to the
+host's Python interpreter, so the container must not be able to inspect it.
 """
 
 from __future__ import annotations
@@ -19,19 +19,22 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import Plan
 
-# These concern the init process itself.
+# The signals that are not forwarded to the command, because they concern the init process itself.
 _NOT_FORWARDED = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
 _DESCRIPTORS = "/proc/1/fd"
 
 
 def cover_descriptors(plan: Plan, uid: int, warnings: list[str]) -> None:
-    """Mounts a directory on /proc/1/fd, in which `run_init` links to the program's standard streams.
+    """Mounts a tmpfs over /proc/1/fd, so that writing to /proc/1/fd/1 works in a container with `init: true`.
 
-    Images log through /proc/1/fd/1, but the kernel denies that to all who may not inspect the process.
+    Some images log through that path, but the kernel denies it to processes that may not inspect PID 1, as is the case
+    with orch's init process. `run_init` later fills the tmpfs with symlinks to the standard streams of the container's
+    command. A failure is added to `warnings`.
     """
     if not plan["init"] or "pid" in plan["shared"]:
-        return  # PID 1 is not our init process
-    # A privileged container can inspect its init process, and needs a /proc without covers for nested containers.
+        return  # PID 1 is not orch's init process.
+    # A privileged container can inspect its init process. To run nested containers, it also needs a /proc with nothing
+    # mounted over it.
     if not any(stage["masked"] for stage in plan["stage"]):
         return
     options = [("size", "4k"), ("nr_inodes", "8"), ("mode", "755"), ("uid", str(uid))]
@@ -52,15 +55,16 @@ def _link_streams() -> None:
         for number in (0, 1, 2):
             os.symlink(f"../../{os.getpid()}/fd/{number}", f"{_DESCRIPTORS}/{number}")
     except OSError:
-        return  # the directory is not covered
+        return  # `cover_descriptors` has not mounted a tmpfs on the directory.
 
 
 def run_init(start_program: Callable[[], None], status_fd: int) -> None:
-    """Runs `start_program` in a child, reaps processes until that child exits, and then exits too.
+    """Acts as the container's init process: runs `start_program` in a child, forwards signals and reaps orphans.
 
-    End of file on `status_fd` tells the supervisor that the program is running, so this process closes its copy.
+    When that child exits, this process exits with the same code. End of file on `status_fd` tells the supervisor that
+    the container's command is running, so this process closes its copy.
     """
-    everything = set(range(1, signal.NSIG)) - {32, 33}  # the C library reserves these two (nptl(7))
+    everything = set(range(1, signal.NSIG)) - {32, 33}  # The C library reserves signals 32 and 33 (nptl(7)).
     signal.pthread_sigmask(signal.SIG_BLOCK, everything)
     program = os.fork()
     if program == 0:
@@ -69,7 +73,7 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
         start_program()
         os._exit(CANNOT_EXECUTE)
     os.close(status_fd)
-    os.close(0)  # a writer must notice when the program closes its input
+    os.close(0)  # Close this copy of stdin, so that a writer notices when the command closes its own.
     kernel.close_range(3)
     kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
     while True:
@@ -84,7 +88,7 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
 
 
 def _reap_and_exit_with(program: int) -> None:
-    """Reaps the children that have exited. If `program` is among them, exits with its code."""
+    """Reaps all children that have exited. If the PID `program` is among them, exits with its exit code."""
     while True:
         try:
             pid, status = os.waitpid(-1, os.WNOHANG)

@@ -1,8 +1,9 @@
-"""The parent of a health check inside its container: it kills and reaps whatever the check leaves behind.
+"""The reaper: the parent process of a health check, which kills and reaps any processes that the check leaves behind.
 
-Without it, orphans go to the container's init process. Most programs never wait for them, and each zombie counts
-against the process limit. A subreaper adopts only orphans of its own PID namespace (prctl(2)), so the supervisor cannot
-do this from outside. Like the init process, the reaper is a copy of a fork server that never calls execve.
+Without it, orphans go to the container's init process. Most applications never wait for them, and each zombie counts
+against the process limit. A subreaper adopts only orphans of its own PID namespace (prctl(2)), so the reaper runs
+inside the container, and the supervisor cannot do this from outside. Like orch's init process, the reaper is a fork of
+the runtime's fork server that never calls execve.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from orch_kernel import process as kernel
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import SetupFailed
 
-#: Tells the reaper to kill the check. A fork server has no handler for it that a new fork could inherit.
+#: The signal that tells the reaper to kill the health check. A fork server has no handler for this signal that a new
+#: fork could inherit.
 ABORT_SIGNAL: int = signal.SIGALRM
-#: Fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
+#: Indices into the fields of /proc/PID/stat, counted from the field after the name (proc_pid_stat(5)).
 _PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
 
 
@@ -34,11 +36,14 @@ def rename_process(title: bytes) -> None:
         with open("/proc/self/mem", "wb", buffering=0) as memory:
             os.pwrite(memory.fileno(), command_line, start)
     except OSError:
-        return  # Hardened kernels deny this. The process works all the same.
+        return  # Hardened kernels deny these writes. The process still works under its inherited name.
 
 
 def fork_below_reaper() -> None:
-    """Forks and returns only in the child. The parent exits with the child's code once all descendants are gone.
+    """Forks, returns in the child, and turns the parent into a subreaper that cleans up after the child.
+
+    The parent never returns. When the child exits, the parent kills all remaining descendants and exits with the
+    child's exit code.
 
     Raises:
         SetupFailed: The container has reached its process limit.
@@ -62,7 +67,10 @@ def fork_below_reaper() -> None:
 
 
 def _wait_for(command: int) -> int:
-    """Reaps children until `command` exits. Returns its exit code, or -N for signal N."""
+    """Reaps children until the PID `command` exits, and returns its exit code, or -N for signal N.
+
+    The command is killed if `ABORT_SIGNAL` arrives in the meantime.
+    """
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == command:
@@ -72,7 +80,7 @@ def _wait_for(command: int) -> int:
 
 
 def _kill_descendants() -> None:
-    """Kills descendants one generation at a time, as they are reparented to this process."""
+    """Kills and reaps all descendants, one generation at a time as they are reparented to this process."""
     try:
         while True:
             os.waitpid(-1, os.WNOHANG)
@@ -84,7 +92,7 @@ def _kill_descendants() -> None:
             for pid in children:
                 os.waitpid(pid, 0)
     except ChildProcessError:
-        return  # The usual case, which needs no scan of /proc.
+        return  # No children are left. This is the usual case, and needs no scan of /proc.
 
 
 def _is_child(pid: str) -> bool:

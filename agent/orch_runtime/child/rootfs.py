@@ -1,7 +1,8 @@
-"""The second phase of mount set-up: mounts the rootfs and the container's own mounts, then switches root.
+"""Assembles a container's root file system from the image and its mounts, and pivots into it.
 
-Sources are opened as detached trees in the host's mount namespace. Targets are resolved inside the rootfs and mounts
-are attached by descriptor, so neither a symlink in the image nor a race can redirect them.
+This is the second phase of mount set-up, after `stage`. Sources are opened as detached mounts in the host's mount
+namespace. Targets are resolved inside the rootfs and mounts are attached by descriptor, so neither a symlink in the
+image nor a race can redirect them.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import MountPlan, Plan, RootfsPlan
 
-#: An image must not redirect these mounts with a symbolic link.
+#: The mount targets that must not be symlinks, so that an image cannot redirect these mounts.
 _STRICT_TARGETS = ("/proc", "/sys", "/dev")
 
 
 def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:
-    """Mounts the overlay with mount(2), because before Linux 6.7 the new mount API cannot take many layers."""
+    """Mounts a container's overlay root with the classic mount(2), and returns it as a detached mount.
+
+    This is the fallback for kernels before Linux 6.7, whose new mount API cannot take many layers.
+    """
     process.unshare(process.CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
     data = f"upperdir={rootfs['upper']},workdir={rootfs['work']}"
@@ -42,7 +46,10 @@ def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:
 
 
 def open_rootfs(rootfs: RootfsPlan, base: str) -> int:
-    """Returns the root file system as a detached tree. Call this in the host's mount namespace."""
+    """Returns a container's root file system, an overlay or a bind mount, as a detached mount.
+
+    Call this in the host's mount namespace.
+    """
     if rootfs["kind"] == "bind":
         tree = mounts.open_tree(mounts.AT_FDCWD, rootfs["path"], mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
         mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_PRIVATE, recursive=True)
@@ -54,14 +61,18 @@ def open_rootfs(rootfs: RootfsPlan, base: str) -> int:
     try:
         return mounts.detached_filesystem("overlay", options)
     except KernelError as error:
-        # Without `lowerdir+`, Linux 6.5 and later reject the option, and older kernels reject the mount.
+        # EINVAL may mean that the kernel lacks `lowerdir+`. Linux 6.5 and later then reject the option, and older
+        # kernels reject the mount.
         if error.number != errno.EINVAL:
             raise
     return _overlay_by_path(rootfs, base)
 
 
 def _open_source(mount: MountPlan, flags: int) -> int:
-    """Clones a bind mount's source. Symlinks in a subpath are untrusted and cannot leave the source."""
+    """Returns the source of a bind mount as a detached mount.
+
+    Symlinks in the mount's subpath are untrusted, and cannot lead out of the source directory.
+    """
     subpath = mount["subpath"]
     if mount["no_symlinks"]:
         top = os.open("/", os.O_PATH)
@@ -79,10 +90,11 @@ def _open_source(mount: MountPlan, flags: int) -> int:
 
 
 def open_bind_sources(plan: Plan) -> list[int]:
-    """Returns a detached tree for each bind mount, and -1 for other mounts. Call this in the host's namespace.
+    """Opens the host's source of each bind mount in the plan. Call this in the host's mount namespace.
 
-    A file that will be copied is opened for reading instead. In a user namespace, sysfs is also created here, because
-    the kernel allows that only while another sysfs is fully visible.
+    The result has one entry for each of the plan's mounts: a detached mount for a bind mount, and -1 for other kinds. A
+    file that will be copied is opened for reading instead. In a user namespace, sysfs is also created here, because the
+    kernel allows that only while another sysfs is fully visible.
     """
     trees = []
     for mount in plan["mounts"]:
@@ -117,7 +129,10 @@ def _attach_stage(plan: Plan, root_fd: int, index: int) -> None:
 
 
 def _private_copy(mount: MountPlan, source_fd: int) -> int:
-    """Copies a file to the staging tmpfs, closes it and returns the copy as a detached mount."""
+    """Makes a container's private copy of a file on the staging tmpfs, and returns it as a detached mount.
+
+    `source_fd` is closed.
+    """
     status = os.fstat(source_fd)
     path = f"/copy{source_fd}"
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, status.st_mode & 0o777)
@@ -210,13 +225,17 @@ def _create_device(root_fd: int, device: list[object]) -> None:
 
 
 def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> int:
-    """Assembles the container's root in the staging mount namespace, and returns it."""
+    """Assembles the container's root file system in the staging mount namespace, and returns a descriptor for it.
+
+    It attaches the rootfs, the kernel file systems that were mounted in advance and the plan's other mounts. It then
+    creates the device nodes, and applies the masked and read-only paths. `trees` is the result of `open_bind_sources`.
+    """
     mount_point = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     mounts.move_mount_fd(rootfs_tree, mount_point, "rootfs")
     os.close(mount_point)
     root_fd = os.open(ROOT_MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
     stages = plan["stage"]
-    later = []  # the stages that the mount at /sys would cover
+    later = []  # The stages below /sys, which must wait because mounting /sys would cover them.
     for index, stage in enumerate(stages):
         if stage["target"].startswith("/sys/"):
             later.append(index)
@@ -240,7 +259,7 @@ def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> int:
 
 
 def switch_root(plan: Plan, root_fd: int) -> None:
-    """Makes the assembled root that of the mount namespace, and closes it."""
+    """Pivots into the container's assembled root, after making it read-only if the plan says so. Closes `root_fd`."""
     if plan["rootfs"]["readonly"]:
         # Create the working directory before the root becomes read-only.
         _make_working_directory(root_fd, plan["process"]["cwd"])

@@ -1,7 +1,9 @@
-"""The first phase of mount set-up: a staging mount namespace that is built before the request arrives.
+"""Mounts a container's kernel file systems in advance, before the request to start the container arrives.
 
-The child pivots from its copy of the host's mount table into a tmpfs that holds only the kernel file systems. This
-takes both mounting them and unmounting the host's mounts off the critical path.
+This is the first phase of mount set-up, and `rootfs` is the second. A *stage* is one tree of such mounts: /proc, /dev
+or /sys/fs/cgroup. The pre-forked child pivots from its copy of the host's mount table into a tmpfs that holds only the
+stages, which is called the *staging mount namespace*. This takes both mounting them and unmounting the host's mounts
+off the critical path.
 """
 
 from __future__ import annotations
@@ -39,12 +41,12 @@ _RESTRICTED = mounts.MS_NOSUID | mounts.MS_NODEV | mounts.MS_NOEXEC
 
 
 def stage_directory(index: int) -> str:
-    """Returns the path of a stage in the staging mount namespace."""
+    """Returns the directory in the staging mount namespace where the pre-mounted tree number `index` is kept."""
     return f"/s{index}"
 
 
 def _fill_dev(directory: str) -> None:
-    """Creates the default devices and symlinks."""
+    """Creates the default device nodes and symlinks in a container's /dev."""
     for name, major, minor in _DEVICES:
         _make_character_device(f"{directory}/{name}", name, os.makedev(major, minor))
     for name, target in _LINKS:
@@ -74,7 +76,7 @@ def _open_host_device(path: str) -> int:
 
 
 def _mount_cgroup(directory: str, mount: MountPlan, controllers: list[tuple[str, str]]) -> None:
-    if not controllers:  # the node runs without cgroups
+    if not controllers:  # The node runs without cgroups.
         mounts.mount("tmpfs", directory, "tmpfs", _RESTRICTED | mounts.MS_RDONLY, "mode=755,size=0")
         return
     subdirectory, file_system = controllers[0]
@@ -110,7 +112,8 @@ def _restrict(stage: StagePlan, directory: str, base: str) -> None:
     readonly = [path[len(root) :] for path in stage["readonly"]]
     if root == "/proc" and "/sys" in readonly:
         _protect_proc(directory, base + _READONLY_PROC, stage["masked"])
-        readonly = [path for path in readonly if path.count("/") != 1]  # the top level is read-only now
+        # The top-level entries of /proc are already read-only.
+        readonly = [path for path in readonly if path.count("/") != 1]
     for path in stage["masked"]:
         mount_point = directory + path[len(root) :]
         try:
@@ -137,21 +140,22 @@ def _protect_proc(directory: str, view: str, masked: list[str]) -> None:
     """
     os.mkdir(view)
     _bind_readonly(directory, view, 0)
-    os.chdir(view)  # short paths make these 50 mounts faster
+    os.chdir(view)  # Relative paths make the roughly 50 mounts below faster.
     target = f"../{os.path.basename(directory)}/"
     for entry in os.scandir():
         name = entry.name
-        belongs_to_process = name.isdigit() or entry.is_symlink()  # links such as self and net
+        # Symlinks such as self and net lead into a process's directory.
+        belongs_to_process = name.isdigit() or entry.is_symlink()
         if not belongs_to_process and f"/proc/{name}" not in masked:
             mounts.mount(name, target + name, "", mounts.MS_BIND)
 
 
 def prepare(stages: list[StagePlan], base: str, controllers: list[tuple[str, str]]) -> tuple[int, int]:
-    """Builds the stages under `base` and makes that directory the root of this mount namespace.
+    """Mounts a container's kernel file systems (its stages) on a tmpfs at `base`, and pivots into that tmpfs.
 
     Returns:
         A descriptor for this mount namespace, and one for /proc/sys (-1 without procfs). The latter stays writable even
-            if the plan makes the path read-only.
+        if the plan makes the path read-only.
 
     Raises:
         KernelError, OSError: A mount failed.

@@ -64,7 +64,7 @@ def set_oom_score(value: int, warnings: list[str]) -> None:
 
 
 def set_sysctls(sysctl_fd: int, sysctls: list[list[str]]) -> None:
-    """Writes [path, value] pairs below a descriptor of /proc/sys."""
+    """Sets sysctls from [path, value] pairs, where each path is relative to `sysctl_fd`, an open /proc/sys."""
     for path, value in sysctls:
         try:
             mounts.write_proc(sysctl_fd, path, value)

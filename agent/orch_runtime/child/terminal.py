@@ -42,7 +42,7 @@ def open_terminal(rows: int, columns: int) -> tuple[int, int]:
 
 
 def send_master(console_fd: int, master: int) -> None:
-    """Sends the master over a Unix socket and closes both.
+    """Sends a terminal's master descriptor over the Unix socket `console_fd`, and closes both descriptors.
 
     Raises:
         SetupFailed: The send failed.

@@ -1,6 +1,6 @@
 """Sets up a container that has a user namespace (docs/decisions/0032-user-namespaces.md).
 
-The child does all setup as the host's root and enters the user namespace last. Idmapped mounts shift file owners, so
+The child does all set-up as the host's root, and enters the user namespace last. Idmapped mounts shift file owners, so
 layers and volumes keep their owners on disk.
 """
 
@@ -32,7 +32,7 @@ def host_id(ids: IdRange, inside: int) -> int:
 
 
 def host_owner(process: ProcessPlan, uid: int, gid: int) -> tuple[int, int]:
-    """Returns the program's user and group as the host sees them."""
+    """Translates a container's UID and GID to the host's IDs. Without a user namespace, they are unchanged."""
     ids = process.get("userns")
     return (host_id(ids, uid), host_id(ids, gid)) if ids else (uid, gid)
 
@@ -48,10 +48,12 @@ def _map_tree(tree: int, namespace_fd: int, what: str) -> None:
 
 
 def open_mapped_rootfs(rootfs: RootfsPlan, base: str, ids: IdRange, namespace_fd: int) -> int:
-    """Returns the idmapped root file system as a detached tree. From here on, new files belong to the container's root.
+    """Returns a container's root file system as a detached mount whose owners are mapped to its user namespace.
+
+    From here on, the files that this process creates belong to the container's root user.
 
     Raises:
-        SetupFailed: The kernel or a file system does not support this.
+        SetupFailed: The kernel or a file system does not support idmapped mounts.
     """
     _map_layers(rootfs, namespace_fd)
     kernel.create_files_as(ids["first"])
@@ -98,9 +100,10 @@ def _shifted_options(mount: MountPlan, ids: IdRange) -> list[list[str]]:
 
 
 def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) -> None:
-    """Shifts the owners of bind sources, staged mounts, and the plan's remaining mounts and devices.
+    """Maps the file owners of a container's mounts and devices to the ID range of its user namespace.
 
-    Call this in the staging mount namespace, before the root is assembled. Closes `namespace_fd`.
+    This covers the bind sources in `trees`, the file systems that were mounted in advance, and the plan's remaining
+    mounts and devices. Call it in the staging mount namespace, before the root is assembled. It closes `namespace_fd`.
     """
     for mount, tree in zip(plan["mounts"], trees, strict=True):
         mount["options"] = _shifted_options(mount, ids)
@@ -116,7 +119,10 @@ def map_mounts(plan: Plan, ids: IdRange, trees: list[int], namespace_fd: int) ->
 
 
 def _shift_staged(mount: MountPlan, mount_point: str, ids: IdRange) -> None:
-    """Shifts the ownership of a mount that a pooled child created before it knew the container's IDs."""
+    """Changes the owners in a devpts or tmpfs mount to the host IDs of the container's user namespace.
+
+    A pre-forked child created the mount before it knew the container's ID range.
+    """
     if mount["kind"] == "devpts":
         data = ",".join(f"{key}={value}" if value else key for key, value in _shifted_options(mount, ids))
         mounts.mount("", mount_point, "", mounts.MS_REMOUNT | mount["flags"], data)
@@ -124,24 +130,25 @@ def _shift_staged(mount: MountPlan, mount_point: str, ids: IdRange) -> None:
         device = os.stat(mount_point).st_dev
         for name in (".", *os.listdir(mount_point)):
             status = os.lstat(f"{mount_point}/{name}")
-            if status.st_dev == device:  # not a mount below it, such as /dev/shm
+            if status.st_dev == device:  # Skip other file systems that are mounted below this one, such as /dev/shm.
                 os.lchown(f"{mount_point}/{name}", host_id(ids, status.st_uid), host_id(ids, status.st_gid))
 
 
 def enter(fd: int, ids: IdRange | None, groups: list[int]) -> None:
-    """Becomes root of the user namespace that a namespace file or pidfd refers to, giving up all host privileges.
+    """Joins a container's user namespace as its root user, giving up all privileges on the host.
 
-    Does nothing without `ids`.
+    `fd` is a namespace file or a pidfd. Does nothing if `ids` is None, which means that the container has no user
+    namespace.
 
     Raises:
-        SetupFailed: One of the program's `groups` is not mapped.
+        SetupFailed: One of the process's supplementary `groups` is not mapped.
     """
     if ids is None:
         return
     for group in groups:
-        host_id(ids, group)  # only to check that it is mapped
+        host_id(ids, group)  # Called only to check that the group is mapped.
     kernel.setns(fd, kernel.CLONE_NEWUSER, "user namespace")
     os.close(fd)
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
-    kernel.prctl(kernel.PR_SET_DUMPABLE, 0)  # a change of user resets it to fs.suid_dumpable
+    kernel.prctl(kernel.PR_SET_DUMPABLE, 0)  # Changing the user has reset this flag to fs.suid_dumpable.

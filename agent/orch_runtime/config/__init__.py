@@ -1,4 +1,7 @@
-"""Builds plans. The agent or the builder fills in a `ContainerConfig`, and `compile_config` checks all of it."""
+"""Validates a container's settings and compiles them into a plan, the form that the supervisor executes.
+
+The agent or the builder fills in a `ContainerConfig` and passes it to `compile_config`.
+"""
 
 from orch_runtime.config.compiler import compile_config
 from orch_runtime.config.container import ContainerConfig

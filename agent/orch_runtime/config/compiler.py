@@ -1,6 +1,7 @@
-"""Checks a container's settings and turns them into a plan.
+"""Validates a container's settings and compiles them into a plan, the form that the supervisor executes.
 
-The supervisor executes a plan as root without checking it again, so whatever could reach the host is refused here.
+The supervisor executes a plan as root without checking it again, so any setting that could affect the host must be
+refused here.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def _rootfs(rootfs: OverlayRootfs | BindRootfs, *, readonly: bool) -> RootfsPlan
 
 
 def _check_names(config: ContainerConfig, container_id: str) -> None:
-    if not _CONTAINER_ID.fullmatch(container_id):  # it becomes a file name
+    if not _CONTAINER_ID.fullmatch(container_id):  # The ID is used as a file name.
         raise InvalidConfig(
             "container id",
             f"{container_id!r} must be 1 to 128 letters, digits, or _ . + -, and start with a letter or digit",
@@ -79,7 +80,11 @@ def _namespace_of_sysctl(name: str) -> str | None:
 
 
 def _sysctls(config: ContainerConfig, network_mode: str) -> list[list[str]]:
-    """Returns each sysctl as [path below /proc/sys, value]. It must belong to a namespace that is not the host's."""
+    """Validates a container's sysctls, and returns each as [path below /proc/sys, value].
+
+    Raises InvalidConfig for a sysctl that would affect the host, because it is not namespaced or the container shares
+    that namespace with the host.
+    """
     settings = config.sysctls
     if settings is None:
         settings = {} if config.host_network else DEFAULT_SYSCTLS
@@ -115,7 +120,10 @@ def _log(log: LogOptions) -> LogPlan:
 
 
 def checked_hook(hook: HookPlan) -> HookPlan:
-    """Returns a hook with a normal path and at least the program's name in `args`. Raises InvalidConfig."""
+    """Validates an OCI hook and returns a copy with a normalised path. Raises InvalidConfig if it is invalid.
+
+    If the hook has no `args`, its path is used as argv[0].
+    """
     where = f"hook {hook['path']}"
     path = normal_path(where, hook["path"])
     check_no_nul(where, *hook["args"], *hook["env"])
@@ -135,11 +143,11 @@ def compile_config(
     stdin: bool = False,
     groups: Sequence[str] = (),
 ) -> Plan:
-    """Returns the plan of a container.
+    """Validates a container's settings and returns its plan, the resolved configuration that the supervisor runs.
 
     Args:
-        config: Its settings.
-        rootfs: Its root file system.
+        config: The container's settings.
+        rootfs: The container's root file system.
         container_id: The container's ID.
         log: The log file. Without it, output goes to /dev/null unless the request supplies descriptors or clients can
             attach.

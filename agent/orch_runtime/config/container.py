@@ -1,4 +1,4 @@
-"""The settings of a container, before they are checked and put into the kernel's terms."""
+"""The settings of a container as the caller gives them, before `compile_config` validates and compiles them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ from orch_runtime.config.seccomp import Filter
 from orch_runtime.names import DEFAULT_PIDS_LIMIT
 from orch_runtime.plan import HookPlan, IdRange, LimitsPlan
 
-#: Besides the network namespace. A container always has its own mount namespace.
+#: The namespaces that a container can share with the host, besides the network namespace. A container always has its
+#: own mount namespace.
 SHAREABLE_NAMESPACES = ("pid", "ipc", "uts", "cgroup")
 
 
 @dataclass(kw_only=True, slots=True)
 class ContainerConfig:
-    """A container's settings. They start with secure defaults, except that the caller chooses the seccomp filter."""
+    """The settings of a container, which `compile_config` turns into a plan for the supervisor.
+
+    The defaults are secure, except that there is no seccomp filter until the caller sets one.
+    """
 
     args: Sequence[str]
     #: Entries of the form ``NAME=value``.
@@ -33,10 +37,10 @@ class ContainerConfig:
     hostname: str = ""
     domainname: str = ""
     host_network: bool = False
-    #: Those of `SHAREABLE_NAMESPACES` that the container shares with the host.
+    #: The namespaces that the container shares with the host, from `SHAREABLE_NAMESPACES`.
     shared_namespaces: Collection[str] = ()
     user_namespace: IdRange | None = None
-    #: None stands for the default settings of a new network namespace, if the container has one.
+    #: The sysctls to set, by name. None means `DEFAULT_SYSCTLS`, or no sysctls on the host's network.
     sysctls: dict[str, str] | None = None
 
     readonly_rootfs: bool = False
@@ -44,7 +48,7 @@ class ContainerConfig:
     masked_paths: Sequence[str] = defaults.DEFAULT_MASKED_PATHS
     readonly_paths: Sequence[str] = defaults.DEFAULT_READONLY_PATHS
     devices: list[DeviceNode] = field(default_factory=list)
-    #: Rules such as "allow c 1:3 rwm", in order.
+    #: The device cgroup rules, such as "allow c 1:3 rwm", in the order in which they apply.
     device_rules: list[str] = field(default_factory=lambda: list(defaults.DEFAULT_DEVICE_RULES))
     create_hooks: list[HookPlan] = field(default_factory=list)
     start_hooks: list[HookPlan] = field(default_factory=list)

@@ -104,20 +104,20 @@ _NEW_NAMESPACES = (0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0
 _ANY_NAMESPACE = sum(_NEW_NAMESPACES)
 #: Safe arguments to personality(2): Linux, Linux32, either with UNAME26, and the query value.
 _PERSONALITIES = (0x0, 0x0008, 0x20000, 0x20008, 0xFFFFFFFF)
-_AF_VSOCK = 40  # reaches the hypervisor regardless of network namespaces
+_AF_VSOCK = 40  # This address family reaches the hypervisor regardless of network namespaces.
 _FAMILY_MASK = 0x3F  # include/linux/socket.h: AF_MAX is below 64
 # include/uapi/linux/fcntl.h: Linux's own commands start with F_SETLEASE, 0x400. F_SETDELEG is 0x410.
 _LEASE, _LEASE_MASK = 0x400, 0x40F
 
 
 def default_profile() -> dict[str, Any]:
-    """Returns the default profile in the format that `seccomp_profile.resolve_profile` reads."""
+    """Returns the default seccomp profile, in Docker's format, which `seccomp_profile.resolve_profile` reads."""
     rules: list[dict[str, Any]] = [
         _allow(f"{_FILES} {_POLLING} {_MEMORY} {_PROCESSES} {_SIGNALS_AND_TIME} {_SOCKETS_AND_IPC}".split()),
         *(_allow(["personality"], _argument("SCMP_CMP_EQ", domain)) for domain in _PERSONALITIES),
         *_allow_except(["socket"], 0, _AF_VSOCK, _FAMILY_MASK, code=errno.EAFNOSUPPORT),
-        # Even through a read-only mount, a lease on a file such as /etc/localtime stops every program on the host that
-        # opens it. The error is that of a file system without leases.
+        # Refuse file leases. Even through a read-only mount, a lease on a file such as /etc/localtime blocks every
+        # process on the host that opens it. EINVAL is what a file system without leases returns.
         *_allow_except(["fcntl", "fcntl64"], 1, _LEASE, _LEASE_MASK, code=errno.EINVAL),
     ]
     without_admin = {"caps": ["CAP_SYS_ADMIN"]}
@@ -139,11 +139,13 @@ def default_profile() -> dict[str, Any]:
 
 
 def _allow_except(calls: Sequence[str], index: int, value: int, mask: int, *, code: int) -> list[dict[str, Any]]:
-    """Returns rules that allow calls unless the bits `mask` of argument `index` equal `value`.
+    """Returns seccomp rules that allow the system calls except for one value of one argument.
 
-    SCMP_CMP_NE would not do: it compares 64 bits, and the kernel ignores the upper half of an int.
+    A call fails with the errno `code` if its argument number `index`, masked with `mask`, equals `value`. SCMP_CMP_NE
+    cannot express this safely: it compares 64 bits, and the kernel ignores the upper half of an int.
     """
-    bits = [1 << shift for shift in range(32) if mask >> shift & 1]  # every other value differs in one of them
+    # Every other value differs from `value` in at least one of these bits, so each bit gets an allow rule.
+    bits = [1 << shift for shift in range(32) if mask >> shift & 1]
     return [
         _refuse(calls, _argument("SCMP_CMP_MASKED_EQ", mask, value, index=index), code=code),
         *(_allow(calls, _argument("SCMP_CMP_MASKED_EQ", bit, bit & ~value, index=index)) for bit in bits),

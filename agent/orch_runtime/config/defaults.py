@@ -23,8 +23,9 @@ DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_KILL",
     "CAP_AUDIT_WRITE",
 )
-#: On the host's network, raw sockets could read and forge all of the node's traffic, including that on loopback.
-#: A team could use them to get around the rules for its ports (decision 95).
+#: The default capabilities without CAP_NET_RAW. On the host's network, raw sockets could read and forge all of the
+#: node's traffic, including that on loopback. A team could use them to get around the rules for its ports (decision
+#: 95).
 CAPABILITIES_WITHOUT_NET_RAW: tuple[str, ...] = tuple(name for name in DEFAULT_CAPABILITIES if name != "CAP_NET_RAW")
 
 DEFAULT_MASKED_PATHS: tuple[str, ...] = (
@@ -51,7 +52,8 @@ DEFAULT_SYSCTLS: dict[str, str] = {
 }
 
 DEFAULT_SHM_BYTES = 64 * 1024 * 1024
-# All containers share the kernel's pool of terminals (kernel.pty.max, 4096 by default).
+# The number of terminals is capped, because all containers share the kernel's pool of them (kernel.pty.max, 4096 by
+# default).
 _TERMINAL_OPTIONS = ("ptmxmode=0666", "mode=0620", "gid=5", "max=512")
 
 
@@ -66,7 +68,7 @@ DEFAULT_MOUNTS: tuple[Mount, ...] = (
     Mount("/sys/fs/cgroup", "cgroup", options=(*_DATA_ONLY, "ro")),
 )
 
-#: Any device node can be created (m), but only the standard ones can be opened.
+#: The default device cgroup rules. Any device node can be created (m), but only the standard ones can be opened.
 DEFAULT_DEVICE_RULES: tuple[str, ...] = (
     "deny a *:* rwm",
     "allow c *:* m",

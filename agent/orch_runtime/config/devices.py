@@ -32,16 +32,22 @@ class DeviceNode:
 
     @property
     def identity(self) -> str:
-        """The device as the kernel knows it, such as "c 1:3"."""
+        """The device's type and its major and minor numbers, such as "c 1:3"."""
         return f"{self.kind} {self.major}:{self.minor}"
 
     def allow_rule(self, access: str) -> str:
-        """Returns the rule that allows `access`: any of r (read), w (write) and m (mknod)."""
+        """Returns the device cgroup rule that allows access to this device.
+
+        `access` is any combination of r (read), w (write) and m (mknod).
+        """
         return f"allow {self.identity} {access}"
 
 
 def device_at(path: Path, target: str) -> DeviceNode | None:
-    """Returns the node that maps a host device to `target`, or None if the path is not a device."""
+    """Returns a DeviceNode that exposes the host's device `path` at `target` in a container.
+
+    Returns None if `path` is not a device.
+    """
     try:
         status = path.stat()
     except OSError:
@@ -60,7 +66,10 @@ def device_at(path: Path, target: str) -> DeviceNode | None:
 
 
 def device_plan(node: DeviceNode) -> list[str | int]:
-    """Returns [path, mode, major, minor, uid, gid]. Raises InvalidConfig."""
+    """Validates a device node and returns it as [path, mode, major, minor, uid, gid] for a container's plan.
+
+    The mode includes the file type. Raises InvalidConfig if a field is invalid.
+    """
     where = f"device {node.path}"
     if node.kind not in _FILE_TYPES:
         raise InvalidConfig(where, f"must be of type c or b, not {node.kind!r}")
@@ -74,7 +83,7 @@ def device_plan(node: DeviceNode) -> list[str | int]:
 
 
 def check_device_rules(rules: Sequence[str]) -> None:
-    """Raises InvalidConfig if a rule is malformed, or if there are too many."""
+    """Validates device cgroup rules, and raises InvalidConfig if one is malformed or there are too many."""
     check_count("device rules", rules, MAX_DEVICES)
     for rule in rules:
         if not _RULE.fullmatch(rule):

@@ -1,7 +1,7 @@
-"""Reads documents that other programs write, such as seccomp profiles and CDI specifications, into structs.
+"""Converts documents that other tools write, such as seccomp profiles and CDI specifications, into typed structs.
 
-Go programs write an unset field as null or as an empty value. So null counts as missing, and an unknown key is ignored
-if it is empty, even where a struct forbids unknown keys.
+Tools written in Go write an unset field as null or as an empty value. So null counts as missing, and an unknown key is
+ignored if its value is empty, even where a struct forbids unknown keys.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ _type_info = cache(type_info)
 
 
 def read_document(document: object, struct: type[_Struct], where: str) -> _Struct:
-    """Converts parsed JSON or YAML. Raises InvalidConfig, which names `where` and the field."""
+    """Validates a parsed JSON or YAML document, and converts it into an instance of `struct`.
+
+    Raises InvalidConfig, which names the document (`where`) and the invalid field.
+    """
     try:
         return msgspec.convert(_without_unset(document, _type_info(struct)), struct)
     except (msgspec.ValidationError, UnicodeError) as error:

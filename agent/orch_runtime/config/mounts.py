@@ -1,4 +1,4 @@
-"""Checks a container's mounts and selects those that can be staged in advance."""
+"""Validates a container's mounts, and selects those that a pre-forked child can mount (stage) in advance."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _FLAGS: dict[str, tuple[int, int, bool]] = {
     "relatime": (1 << 21, 0, True),
     "rro": (1, 1, True),
 }
-#: Shifts the owners in a bind mount to the ids of the container's user namespace.
+#: The mount option that shifts the owners in a bind mount to the IDs of the container's user namespace.
 IDMAP_OPTION = "ridmap"
 _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rslave": 1 << 19}
 _IGNORED_OPTIONS = {
@@ -36,8 +36,8 @@ _IGNORED_OPTIONS = {
 _UNSUPPORTED_OPTIONS = {"shared", "rshared", "unbindable", "runbindable", "idmap", "tmpcopyup"}
 SHM_PATH = "/dev/shm"  # noqa: S108 -- a mount target
 FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"}
-# Kernel file systems that do not depend on the rootfs. /sys is excluded because sysfs is tied to the network namespace
-# at mount time, which is unknown until the request arrives.
+# The kernel file systems that can be mounted in advance, because they do not depend on the rootfs. /sys is excluded
+# because sysfs is tied to the network namespace at mount time, which is unknown until the request arrives.
 STAGED_ROOTS = ("/proc", "/dev", "/sys/fs/cgroup")
 # Staged file systems are mounted by path while the host's files are still visible. Only these targets are safe, because
 # others could traverse a link such as /proc/self/root.
@@ -52,7 +52,7 @@ class Mount:
     #: "bind", or one of `FILESYSTEMS`.
     kind: str
     source: str = ""
-    #: As in mount(8).
+    #: The mount options, as in mount(8).
     options: tuple[str, ...] = ()
     #: A path within the source that is mounted instead. It may contain symbolic links.
     subpath: str = ""
@@ -67,7 +67,10 @@ class Mount:
 
 
 def mount_plan(mount: Mount) -> MountPlan:
-    """Returns a mount in the kernel's terms. Raises InvalidConfig."""
+    """Validates a mount and converts its options into the kernel's flags and attributes, for a container's plan.
+
+    Raises InvalidConfig if the mount is invalid or unsupported.
+    """
     where = f"mount at {mount.target}"
     target = normal_path(where, mount.target)
     if target == "/":
@@ -118,7 +121,7 @@ def mount_plan(mount: Mount) -> MountPlan:
 def _kind(mount: Mount, where: str) -> str:
     asks_for_bind = "bind" in mount.options or "rbind" in mount.options or mount.copy or mount.link
     if mount.kind in FILESYSTEMS:
-        if asks_for_bind:  # its source would become a path on the host that no policy has checked
+        if asks_for_bind:  # As a bind mount, its source would become a path on the host that no policy has checked.
             raise InvalidConfig(where, f"cannot turn a mount of type {mount.kind} into a bind mount")
         return "cgroup" if mount.kind == "cgroup2" else mount.kind
     if mount.kind == "bind" or asks_for_bind:  # mount(8) also accepts the type "none" with the option "bind"
@@ -133,7 +136,11 @@ def is_within(path: str, root: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class MountLayout:
-    """The stages, and what remains to be mounted, masked and made read-only once the container is known."""
+    """A container's mounts, split into those that can be set up in advance and the rest.
+
+    `stages` are the kernel file systems that a pre-forked child mounts before it knows its container. The other fields
+    hold what remains to be mounted, masked and made read-only afterwards.
+    """
 
     stages: list[StagePlan]
     mounts: list[MountPlan]
@@ -141,19 +148,26 @@ class MountLayout:
     readonly: list[str]
 
     def stage_key(self) -> str:
-        """Returns a key for the stages. It must resist collisions, or a task could get a privileged task's mounts."""
+        """Returns a hash of the stages (the mounts made in advance), used to find a matching pre-forked child.
+
+        The hash must resist collisions, or a task could get the mounts of a privileged task.
+        """
         return blake2b(json.dumps(self.stages, sort_keys=True).encode(), digest_size=32).hexdigest()
 
 
 def split_stage(mounts: list[MountPlan], masked: list[str], readonly: list[str]) -> MountLayout:
-    """Separates the mounts that can be prepared before the container is known."""
+    """Splits a container's mounts into those that a pre-forked child can mount in advance, and the rest.
+
+    The masked and read-only paths are split accordingly.
+    """
     stages: list[StagePlan] = []
     for root in STAGED_ROOTS:
         staged = _stageable(mounts, root)
         if not staged:
             continue
         mounts = [mount for mount in mounts if mount not in staged]
-        # A later mount would cover what the stage did to its target, so that path is protected after it.
+        # If a later mount has the same target as a masked or read-only path, it would cover the stage's protection.
+        # Such a path is therefore protected after that mount.
         later_targets = [mount["target"] for mount in mounts]
         stage_masked = [path for path in masked if is_within(path, root) and path not in later_targets]
         stage_readonly = [path for path in readonly if is_within(path, root)]
@@ -164,7 +178,10 @@ def split_stage(mounts: list[MountPlan], masked: list[str], readonly: list[str])
 
 
 def _stageable(mounts: list[MountPlan], root: str) -> list[MountPlan]:
-    """Returns the mount at `root` and the standard ones below it. Any other ends the list, to preserve the order."""
+    """Returns the mounts that can be made in advance for `root`: the mount at `root` and the standard ones below it.
+
+    The list ends at the first bind mount or non-standard mount below `root`, to preserve the order of mounts.
+    """
     staged: list[MountPlan] = []
     for mount in mounts:
         if not is_within(mount["target"], root):

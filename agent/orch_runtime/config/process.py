@@ -1,4 +1,4 @@
-"""Builds the part of a plan that describes the program: its command, user, capabilities and rlimits."""
+"""Builds the part of a container's plan that describes its process: the command, user, capabilities and rlimits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_runtime.config.seccomp import compile_filter
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import CapabilityPlan, ProcessPlan, UserPlan
 
-#: In the order of their numbers (include/uapi/asm-generic/resource.h).
+#: The names of the rlimits, in the order of their numbers (include/uapi/asm-generic/resource.h).
 _RLIMITS = (
     "cpu", "fsize", "data", "stack", "core", "rss", "nproc", "nofile", "memlock", "as", "locks", "sigpending",
     "msgqueue", "nice", "rtprio", "rttime",
@@ -22,7 +22,10 @@ _MAX_ENTRIES = 65536
 
 
 def process_plan(config: ContainerConfig, user: str, groups: Sequence[str]) -> ProcessPlan:
-    """Returns the plan of a container's program. Raises InvalidConfig."""
+    """Validates a container's command, environment, user and confinement, and returns that part of its plan.
+
+    The seccomp filter is compiled here. Raises InvalidConfig if a setting is invalid.
+    """
     check_count("command", config.args, _MAX_ENTRIES)
     check_no_nul("command", *config.args)
     if not config.args or not config.args[0]:
@@ -52,7 +55,10 @@ def process_plan(config: ContainerConfig, user: str, groups: Sequence[str]) -> P
 
 
 def check_environment(entries: Sequence[str]) -> None:
-    """Raises InvalidConfig if an entry is malformed. The error gives only its position, because it may be secret."""
+    """Checks that each environment entry has the form `NAME=value`, and raises InvalidConfig otherwise.
+
+    The error gives only the entry's position, because its text may be secret.
+    """
     check_count("environment", entries, _MAX_ENTRIES)
     for position, entry in enumerate(entries):
         where = f"environment[{position}]"
@@ -77,12 +83,13 @@ def _capabilities(names: Sequence[str]) -> CapabilityPlan:
             raise InvalidConfig("capabilities", f"{name!r} is not a capability")
     known_to_kernel = (1 << (last_capability() + 1)) - 1
     mask = capability_mask(list(names)) & known_to_kernel
-    # Two sets stay empty, so that a non-root user cannot gain capabilities through a file's inheritable set.
+    # The inheritable and ambient sets stay empty, so that a non-root user cannot gain capabilities through a file's
+    # inheritable set.
     return {"bounding": mask, "effective": mask, "permitted": mask, "inheritable": 0, "ambient": 0}
 
 
 def _rlimits(limits: Mapping[str, tuple[int, int]]) -> list[list[int]]:
-    """Returns each limit as [number, soft, hard], with -1 for unlimited."""
+    """Validates a container's ulimits, and returns each as [resource number, soft, hard], with -1 for unlimited."""
     entries = []
     for name, values in sorted(limits.items()):
         where = f"ulimits.{name}"

@@ -10,14 +10,17 @@ _MAX = 1 << 62
 MIN_MEMORY_BYTES = 4 * 1024 * 1024
 MIN_CPU_QUOTA_US = 1000
 MIN_CPU_SHARES, MAX_CPU_SHARES = 2, 262_144
-#: As in cgroup v1.
+#: The range of block I/O weights, as in cgroup v1.
 _MIN_BLOCK_WEIGHT, _MAX_BLOCK_WEIGHT = 10, 1000
-#: A weight and four rates for each of 256 devices.
+#: The most per-device I/O limits: a weight and four rates for each of 256 devices.
 _MAX_BLOCK_LIMITS = 5 * 256
 
 
 def check_limits(limits: LimitsPlan) -> None:
-    """Raises InvalidConfig if a limit is not valid. -1 means unlimited."""
+    """Validates a container's memory, CPU, block I/O and PID limits, where -1 means unlimited.
+
+    Raises InvalidConfig if a limit is out of range or conflicts with another.
+    """
     _check_memory(limits)
     _check_cpu(limits)
     _check_block_io(limits)

@@ -50,7 +50,7 @@ Errno = Annotated[int, Meta(ge=0, le=4095)]
 
 
 class Argument(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A condition on one argument of a system call."""
+    """A condition in a seccomp rule, which compares one argument of a system call with a value."""
 
     index: Annotated[int, Meta(ge=0, le=5)]
     op: Text
@@ -58,13 +58,13 @@ class Argument(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     value_two: int = 0
 
     def __post_init__(self) -> None:
-        """Checks the values, which exceed the signed 64 bits of msgspec's own bounds."""
+        """Checks that both values are unsigned 64-bit numbers, because msgspec's constraints are signed 64-bit."""
         if not (0 <= self.value <= _U64 and 0 <= self.value_two <= _U64):
             raise ValueError(f"value and valueTwo must be between 0 and {_U64}")
 
 
 class Rule(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """What happens to some system calls."""
+    """A seccomp rule: the action to take for the system calls in `names` when the conditions in `args` match."""
 
     names: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=2048)]
     action: Text
@@ -73,7 +73,7 @@ class Rule(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
 
 
 class Filter(Struct, frozen=True):
-    """The rules of a profile that apply to one container."""
+    """A container's seccomp filter: the default action, and the rules of a profile that apply to that container."""
 
     default_action: str
     default_errno_ret: int | None
@@ -129,7 +129,11 @@ def _action(name: str, error_number: int | None) -> int:
 
 
 def _comparisons(rule: Rule) -> list[list[_Comparison]]:
-    """Returns the conditions of each libseccomp rule. As in runc, several conditions on one argument are ORed."""
+    """Converts a rule's argument conditions into lists of libseccomp comparisons, one list per libseccomp rule.
+
+    Normally there is one list, whose comparisons must all match. As in runc, if several conditions test the same
+    argument, each condition becomes a rule of its own, so they are ORed.
+    """
     found = [_Comparison(each.index, _number_of(each.op, _OPERATORS), each.value, each.value_two) for each in rule.args]
     if len({entry.argument for entry in found}) < len(found):
         return [[entry] for entry in found]
@@ -155,7 +159,7 @@ def _add_rules(library: ctypes.CDLL, context: int, seccomp: Filter, default: int
 
 @lru_cache(maxsize=64)  # compiling takes about 20 ms
 def compile_filter(seccomp: Filter) -> tuple[bytes, int]:
-    """Compiles a filter and returns its BPF program and the flags for seccomp(2).
+    """Compiles a seccomp filter with libseccomp, and returns its BPF program and the flags for seccomp(2).
 
     Raises:
         InvalidConfig: The filter is invalid.

@@ -45,7 +45,8 @@ class _Profile(Struct, forbid_unknown_fields=True, rename="camel"):
     flags: Annotated[tuple[Text, ...], Meta(max_length=16)] = ()
     architectures: _Architectures | None = None
     arch_map: Annotated[list[_ArchitectureFamily], Meta(max_length=64)] | None = None
-    #: A rule is read in full only if it applies, so one for other hosts may use what orch does not support.
+    #: The rules, still unparsed. A rule is validated in full only if it applies, so a rule for other hosts may use
+    #: features that orch does not support.
     syscalls: Annotated[tuple[dict[str, Any], ...], Meta(max_length=MAX_RULES)] = ()
 
 
@@ -62,26 +63,32 @@ class _RuleConditions(Struct):
 
 @dataclass(frozen=True)
 class Host:
-    """The host properties that conditions test: the uname(2) machine and the kernel version as (major, minor)."""
+    """The properties of a host that the conditions in a seccomp profile can test.
+
+    `machine` is the architecture from uname(2), and `kernel` is the kernel version as (major, minor).
+    """
 
     machine: str
     kernel: tuple[int, int]
 
     @classmethod
     def local(cls) -> Host:
-        """Returns the local host."""
+        """Returns the architecture and kernel version of this machine."""
         system = os.uname()
         return cls.from_uname(system.machine, system.release)
 
     @classmethod
     def from_uname(cls, machine: str, release: str) -> Host:
-        """Builds a host from uname(2) fields. An unparsable release counts as 0.0."""
+        """Builds a Host from the machine and release fields of uname(2).
+
+        An unparsable release counts as version 0.0.
+        """
         found = re.match(r"(\d+)\.(\d+)", release)
         return cls(machine, (int(found[1]), int(found[2])) if found else (0, 0))
 
 
 def read_profile(text: str, path: str = "seccomp") -> dict[str, object]:
-    """Parses a profile.
+    """Parses the JSON text of a seccomp profile into a dict. `path` names the profile in error messages.
 
     Raises:
         InvalidConfig: The text is too large or is not a JSON object.
@@ -100,7 +107,7 @@ def read_profile(text: str, path: str = "seccomp") -> dict[str, object]:
 def resolve_profile(
     document: Mapping[str, object], capabilities: Collection[str], host: Host, path: str = "seccomp"
 ) -> Filter:
-    """Returns the filter for a container with these capabilities on this host.
+    """Builds a container's seccomp filter from the rules of a profile that apply to its capabilities and host.
 
     Raises:
         InvalidConfig: The profile is invalid.
@@ -130,7 +137,8 @@ def _architectures(profile: _Profile, host: Host) -> tuple[str, ...]:
 
 def _rule(entry: Mapping[str, object], where: str) -> Rule:
     fields = {key: value for key, value in entry.items() if key not in ("includes", "excludes", "comment")}
-    if fields.get("name") is not None:  # older profiles have one rule for each call
+    # Older profiles have one rule for each system call, with `name` instead of `names`.
+    if fields.get("name") is not None:
         if fields.get("names") is not None:
             raise InvalidConfig(f"{where}.name", "cannot be combined with names")
         fields["names"] = [fields.pop("name")]
@@ -138,7 +146,10 @@ def _rule(entry: Mapping[str, object], where: str) -> Rule:
 
 
 def _matches(conditions: _Conditions, capabilities: Collection[str], host: Host) -> list[bool]:
-    """Returns, for each condition that is given, whether it holds."""
+    """Evaluates the `includes` or `excludes` of a seccomp rule, and returns one Boolean for each condition.
+
+    A condition tests a capability of the container, the host's architecture or its minimum kernel version.
+    """
     matches = [name in capabilities for name in conditions.caps]
     if conditions.arches:
         matches.append(_GO_ARCHITECTURE[host.machine] in conditions.arches)

@@ -17,8 +17,11 @@ _STANDARD = frozenset({"null", "zero", "full", "random", "urandom", "tty"})
 
 
 def own_capabilities() -> frozenset[str]:
-    """Returns the capabilities that this node can grant. A daemon inside another container lacks some."""
-    # With a scope, containers descend from systemd and not from the sandboxed daemon.
+    """Returns the names of the capabilities that this node can grant to containers.
+
+    Some are missing if orchd itself runs inside a container.
+    """
+    # If the runtime runs in a systemd scope, containers descend from systemd and not from the sandboxed orchd.
     ancestor = "1" if os.environ.get(SCOPE_VARIABLE) else "self"
     for line in Path(f"/proc/{ancestor}/status").read_text(encoding="ascii").splitlines():
         if line.startswith("CapPrm:"):
@@ -28,7 +31,12 @@ def own_capabilities() -> frozenset[str]:
 
 
 def unconfine(config: ContainerConfig, *, keep_seccomp: bool = False) -> None:
-    """Removes the confinement from a configuration whose capabilities are already filled in."""
+    """Makes a container's configuration privileged, in place, like `docker run --privileged`.
+
+    It removes no_new_privs, the masked and read-only paths and, unless `keep_seccomp` is set, the seccomp filter. It
+    makes sysfs and the cgroup mounts writable, and adds all of the host's devices. The caller must already have filled
+    in the capabilities, which are reduced to those that the node can grant.
+    """
     if not keep_seccomp:
         config.seccomp = None
     config.no_new_privileges = False

@@ -38,7 +38,14 @@ def _add_client(supervisor: Supervisor, container: Container, name: str, descrip
 def attach(
     supervisor: Supervisor, container: Container, descriptors: list[int], *, lossless: bool
 ) -> dict[str, object]:
-    """Attaches a client that sent [socket, stdout, stderr]. The container's input, if any, is sent over the socket.
+    """Attaches a client to a container's output and input, as for `docker attach`.
+
+    `descriptors` are a Unix socket and the write ends of the client's stdout and stderr pipes. The container's input
+    descriptor, if it has one, is sent to the client over the socket. With `lossless`, a slow client slows the container
+    down instead of missing output.
+
+    Returns:
+        The response, which says whether the container has `stdin` and a `terminal`.
 
     Raises:
         InvalidConfig: The number of descriptors is wrong.
@@ -66,7 +73,10 @@ def attach(
 
 
 def close_input(supervisor: Supervisor, container: Container) -> None:
-    """Lets the process read end-of-file once no client holds its input pipe. A terminal stays open."""
+    """Closes the supervisor's and the keeper's write ends of a container's stdin pipe.
+
+    The container's process then reads end of file once no attached client holds the pipe. A terminal stays open.
+    """
     if container.input_fd < 0 or container.has_terminal:
         return
     supervisor.release_input(container)
@@ -75,7 +85,10 @@ def close_input(supervisor: Supervisor, container: Container) -> None:
 
 
 def restore(supervisor: Supervisor) -> None:
-    """Restores the attachments that existed when the previous supervisor exited."""
+    """Reconnects attached clients to their containers' output after a restart of the supervisor.
+
+    The keeper has kept the clients' pipes open in the meantime.
+    """
     for name in [entry for entry in supervisor.store.restored if entry.startswith(_PREFIX)]:
         container_id, _, _ = name.removeprefix(_PREFIX).rpartition(":")
         container = supervisor.containers.get(container_id)

@@ -1,7 +1,8 @@
-"""Child processes that will become containers, and a pool of pre-forked ones.
+"""Forks the child processes that become containers, and keeps a pool of pre-forked children for faster starts.
 
 A pooled child has created its namespaces, joined its own cgroup and mounted the kernel file systems. It only needs a
-plan. The pool matches the most recent request in its staged mounts and in whether it has a new network namespace.
+plan (the container's configuration). Pooled children are prepared like the most recently requested container: with the
+same kernel file systems, and with a new network namespace if that container had one.
 """
 
 from __future__ import annotations
@@ -37,14 +38,15 @@ _NAMESPACES = {
 }
 _FAILURES_BEFORE_PAUSE = 3
 PAUSE_S = 30.0
-#: A cgroup that stays busy holds a copy in progress, which does not end with the container's PID namespace.
+#: The attempt at removing a busy cgroup after which its processes are killed. Such a cgroup holds a helper process that
+#: is still copying files, which does not end with the container's PID namespace.
 _KILL_AT_ATTEMPT = 4
 _LAST_ATTEMPT = 12
 _RECEIVE_FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 
 
 class Child:
-    """The supervisor's handle on a process between clone3 and execve."""
+    """The supervisor's handle on a forked child that will become a container, between clone3 and execve."""
 
     def __init__(self, pid: int, pidfd: int, channel: socket.socket, cgroup: str) -> None:
         self.pid = pid
@@ -69,7 +71,7 @@ class Child:
         self.on_ready: Callable[[], None] | None = None
 
     def read(self) -> None:
-        """Processes the child's pending messages."""
+        """Reads the child's pending messages about its set-up, and updates fields such as `ready` and `failure`."""
         while not self.closed:
             try:
                 message, ancillary, _, _ = self.channel.recvmsg(8192, 32, _RECEIVE_FLAGS)
@@ -98,7 +100,7 @@ class Child:
 
 
 class ChildPool:
-    """A pool of pre-forked children."""
+    """A pool of pre-forked child processes that are partly set up as containers, so that containers start faster."""
 
     def __init__(self, loop: Loop, cgroups: CgroupBackend, forks: ForkServer, base: str, size: int) -> None:
         self._forks = forks
@@ -130,11 +132,14 @@ class ChildPool:
         group: str = "",
         device_rules: Sequence[str] = (),
     ) -> Child:
-        """Forks a child, which immediately starts its set-up. `shared` lists namespaces to share with the host.
+        """Creates a cgroup and forks a child into it, which immediately starts setting itself up as a container.
+
+        The child mounts the kernel file systems in `stages`, and gets a new network namespace if `netns` is set.
+        `shared` lists the namespaces to share with the host. `group` is the cgroup of the container's quota, if any.
 
         Raises:
             KernelError: The cgroup or the process cannot be created.
-            SupervisorRefused: The quota group is full.
+            SupervisorRefused: The quota's cgroup uses more memory than the quota allows.
         """
         cgroup = f"{self.groups.prepare(group)}c-{os.urandom(6).hex()}"
         self._cgroups.create(cgroup)
@@ -208,13 +213,18 @@ class ChildPool:
         child.device_rules = self._device_rules
 
     def take(self, plan: Plan) -> Child:
-        """Returns a pooled child that matches the plan, or forks a new one."""
+        """Returns a child process for a new container: a pre-forked one that matches the plan, or else a new fork.
+
+        Unless the plan needs a special child, the pool is from then on refilled with children that match this plan.
+        """
         group = plan.get("group", "")
-        # A pooled child has its own namespaces already, and its cgroup cannot be moved into a group.
+        # A pooled child cannot be used if the container shares namespaces or has a quota: it already has its own
+        # namespaces, and its cgroup cannot be moved under the quota's.
         needs_own_child = plan["shared"] or group or "hooks" in plan
         if needs_own_child:
             netns = plan["network"] == "new"
-            # Hooks run during set-up, and a link in the image must not lead them to a disk of the host.
+            # Hooks run during set-up, so device rules must apply from the start. Otherwise a symlink in the image could
+            # lead a hook to one of the host's disks.
             rules = plan["limits"].get("devices", []) if "hooks" in plan else []
             return self.spawn(
                 plan["stage"], plan["stage_key"], netns=netns, shared=plan["shared"], group=group, device_rules=rules
@@ -237,9 +247,12 @@ class ChildPool:
         return self.spawn(plan["stage"], plan["stage_key"], netns=self._wants_netns)
 
     def refill(self) -> bool:
-        """Moves the pool one child closer to its target. Returns whether there is more to do."""
+        """Does one step of refilling the pool: discards a child that no longer matches, or forks a missing one.
+
+        Returns whether it did either, in which case it should be called again.
+        """
         if not self._stage_key:
-            return False  # no request has shown yet what to prepare
+            return False  # No container has been requested yet, so it is unknown how to prepare children.
         if self._is_closed or time.monotonic() < self._paused_until:
             return False
         for child in self._idle:
@@ -281,7 +294,7 @@ class ChildPool:
     def remove_cgroup(self, cgroup: str, attempt: int = 0) -> None:
         """Removes a cgroup, retrying with backoff while it is busy."""
         if self._cgroups.remove(cgroup):
-            if "/" in cgroup:  # it was in a quota group
+            if "/" in cgroup:  # The cgroup was under a quota's cgroup, which may now be unused.
                 self.groups.prune()
             return
         if attempt == _KILL_AT_ATTEMPT:
@@ -300,7 +313,7 @@ class ChildPool:
 
 
 def send_plan(child: Child, message: bytes, descriptors: list[int]) -> None:
-    """Sends a plan to a child, enlarging the socket buffer if necessary."""
+    """Sends a container's marshalled plan and descriptors to its child, enlarging the socket buffer if necessary."""
     if len(message) > 150_000:
         enlarge_buffers(child.channel, 2 * len(message) + 65536)
     socket.send_fds(child.channel, [message], descriptors)

@@ -1,4 +1,4 @@
-"""Tracks exec commands from fork to exit.
+"""Tracks the commands that are exec'd in containers, from fork to exit.
 
 A `RunningCommand` has its output captured for the response. It is a child of the supervisor and dies with it.
 
@@ -29,18 +29,21 @@ if TYPE_CHECKING:
 
     Done = Callable[[dict[str, object]], None]
 
-HANG_UP_S = 2.0  # between SIGHUP and SIGKILL
+HANG_UP_S = 2.0  # The grace period between SIGHUP and SIGKILL.
 RECORD_PREFIX = "command-"
 _READ_BYTES = 65536
 _DISCARD_ROUNDS = 16
 
 
 class RunningCommand:
-    """A running command. `done` receives the fields of `protocol.ExecResult`."""
+    """A command that is running in a container, such as a health check, whose output the supervisor can capture.
+
+    When the command exits, `done` is called with the fields of `protocol.ExecResult`.
+    """
 
     def __init__(self, supervisor: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
         self.pid = pid
-        #: The error number, if it could not start for lack of a resource.
+        #: The errno if the command could not start for lack of processes, descriptors or memory, and otherwise 0.
         self.shortage = 0
         self._loop = supervisor.loop
         self._pidfd = pidfd
@@ -58,13 +61,20 @@ class RunningCommand:
             os.set_blocking(status, False)
 
     def collect(self, output: int, limit: int) -> None:
-        """Captures up to `limit` bytes from the pipe `output`, and responds when the command exits."""
+        """Captures up to `limit` bytes of the command's output from the pipe `output`.
+
+        The result is reported to the `done` callback when the command exits.
+        """
         self._limit = limit
         reader = OutputPipe(self._loop, self._pipes, output, lambda data, _at_end: self._take(data))
         self._loop.watch(self._pidfd, lambda _events: self._on_exit(reader, output))
 
     def kill_after(self, timeout_ms: int, *, has_reaper: bool = False) -> None:
-        """Kills the command after a timeout. If it has a reaper, the reaper first gets a chance to clean up."""
+        """Starts a timer that kills the command after `timeout_ms`.
+
+        With `has_reaper`, the command runs under a reaper process, which is first signalled to kill the command and its
+        descendants. SIGKILL follows after a grace period.
+        """
 
         def on_timeout() -> None:
             if self._exited:
@@ -90,7 +100,7 @@ class RunningCommand:
             return
         targets = [-self.pid]
         if number == SIGKILL:
-            targets.append(self.pid)  # it has no process group of its own until it calls setsid
+            targets.append(self.pid)  # The command has no process group of its own until it calls setsid.
         for target in targets:
             try:
                 os.kill(target, number)
@@ -98,7 +108,7 @@ class RunningCommand:
                 continue
 
     def hang_up(self) -> None:
-        """Sends SIGHUP because the client has disconnected, then SIGKILL after a grace period."""
+        """Terminates a command whose client has disconnected: sends SIGHUP, then SIGKILL after a grace period."""
         self.signal(SIGHUP)
         self._loop.after(HANG_UP_S, lambda: self.signal(SIGKILL))
 
@@ -118,7 +128,7 @@ class RunningCommand:
         reader.finish(done)
 
     def read_report(self) -> bytes:
-        """Returns the child's error report if it failed to execute the command, otherwise empty bytes."""
+        """Returns the JSON error report if the child failed to execute the command, and otherwise empty bytes."""
         if not self._report and self._status >= 0:
             try:
                 self._report = os.read(self._status, 8192)
@@ -127,10 +137,10 @@ class RunningCommand:
         return self._report
 
     def finish(self, code: int) -> None:
-        """Closes the command's descriptors and reports its result."""
+        """Closes the descriptors of a command that has exited, and passes its exit code and output to `done`."""
         self._exited = True
         if self._timeout is not None:
-            self._timeout.cancel()  # It would keep the output in memory until it expires.
+            self._timeout.cancel()  # The pending timer would keep the output in memory until it expires.
         output = self._collected.decode(errors="replace")
         if report := self.read_report():
             failure = json.loads(report)
@@ -143,7 +153,10 @@ class RunningCommand:
 
 
 class StreamingCommand(RunningCommand):
-    """A command with its own streams, whose exit is reported through the exit journal."""
+    """An exec'd command that uses its client's streams or a terminal, instead of having its output captured.
+
+    It is a child of the keeper, so the supervisor learns of its exit from the keeper's exit journal.
+    """
 
     def __init__(  # noqa: PLR0917 -- extends the base signature
         self, supervisor: Supervisor, pid: int, pidfd: int, status: int, done: Done, directory: str
@@ -159,7 +172,7 @@ class StreamingCommand(RunningCommand):
         self._readers: list[OutputPipe] = []
 
     def write_record(self) -> None:
-        """Writes the record that the next supervisor needs to adopt the command."""
+        """Saves the command's owner, deadline and detached flag to a file, so that a new supervisor can adopt it."""
         record = {
             "start_time": self.start_time,
             "owner": self.owner,
@@ -169,10 +182,13 @@ class StreamingCommand(RunningCommand):
         replace_file(self._record, json.dumps(record).encode())
 
     def release(self, started: Callable[[], None]) -> None:
-        """Lets the child execute its program and calls `started` when it has. Write the record first."""
+        """Tells the waiting child to execute its command, and calls `started` once execve has succeeded.
+
+        Call `write_record` first.
+        """
 
         def on_status(_events: int) -> None:
-            """Handles an error report or end of file. The child's end closes on a successful execve."""
+            """Calls `started` unless the child has reported an error. A successful execve closes the status socket."""
             self._loop.forget(self._status)
             if not self.read_report():
                 started()
@@ -181,7 +197,11 @@ class StreamingCommand(RunningCommand):
         os.write(self._status, b"G")
 
     def detach(self, streams: list[int]) -> None:
-        """Detaches the command from its client, taking over the client's streams and discarding their output."""
+        """Detaches the command from its client, so that it keeps running when the client disconnects.
+
+        The supervisor takes over the client's ends of the streams and discards the output. The streams are also stored
+        in the keeper, so that they survive a restart of the supervisor.
+        """
         self.is_detached = True
         self.write_record()
         if streams:
@@ -190,11 +210,11 @@ class StreamingCommand(RunningCommand):
 
     @property
     def store_name(self) -> str:
-        """The name of its streams in the descriptor store."""
+        """The name under which the keeper stores the streams of this command once it is detached."""
         return f"exec:{self.pid}:{self.start_time}"
 
     def drain(self, streams: list[int]) -> None:
-        """Discards output from the streams so that the command never blocks."""
+        """Keeps reading and discarding a detached command's output, so that the command never blocks on a write."""
         self._streams = streams
         self._pipes.hold(*streams)
         for fd in streams:
@@ -213,15 +233,19 @@ class StreamingCommand(RunningCommand):
                     return
         except OSError:  # no more data, or the terminal's slave side is closed
             return
-        self._loop.after(0, lambda: self._discard(fd))  # a flood must not starve the loop
+        # Continue in a later iteration, so that a flood of output does not starve the event loop.
+        self._loop.after(0, lambda: self._discard(fd))
 
     def signal(self, number: int) -> None:
-        """Sends a signal, unless the keeper has reaped the command and its PID may have been reused."""
+        """Sends a signal to the command's process group, unless it is gone and its PID may have been reused."""
         if start_time(self.pid) == self.start_time:
             super().signal(number)
 
     def finish(self, code: int) -> None:
-        """Removes the command's record and stored streams, then reports its result."""
+        """Cleans up after a streaming command has exited, and reports its result.
+
+        This deletes the command's record file and closes its streams, including the copies that the keeper stores.
+        """
         if self._status >= 0:
             self._loop.forget(self._status)
         for reader in self._readers:
@@ -233,5 +257,5 @@ class StreamingCommand(RunningCommand):
         try:
             os.unlink(self._record)
         except FileNotFoundError:
-            pass  # already removed with the container
+            pass  # The record was already removed with the container's directory.
         super().finish(code)

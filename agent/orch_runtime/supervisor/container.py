@@ -1,8 +1,8 @@
 """The supervisor's record of a container, and its state files.
 
 ROOT/containers/ID/state.json contains the original request. It is written once, atomically, and that write commits the
-container. Later changes go to status.json. Both files start with the status, because a child reads it there if the
-supervisor dies (`child.container.committed_as_running`).
+container. Later changes go to status.json. Both files start with the status, because the container's child process
+reads it from there if the supervisor dies (`child.container.committed_as_running`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.children import Child
     from orch_runtime.supervisor.log_writer import LogPump
 
-#: Increment this for any change that an older supervisor would misread. Unknown keys are ignored.
+#: The version of the state files' format. Increment it for any change that an older supervisor would misread. Unknown
+#: keys are ignored.
 STATE_VERSION = 1
 _PERSISTENT = (
     "status",
@@ -50,7 +51,7 @@ _PERSISTENT = (
 
 
 class Container:
-    """The mutable state of a container."""
+    """The supervisor's in-memory record of one container: its status, process, cgroup, streams and exit code."""
 
     __slots__ = (
         "annotations",
@@ -102,7 +103,8 @@ class Container:
         self.exit_known = True
         self.oom_killed = False
         self.checksum = 0
-        # Pipe inodes, which let a new supervisor reopen the pipes if the keeper has also died.
+        # The inodes of the output pipes and the input pipe, which let a new supervisor reopen the pipes if the keeper
+        # has also died.
         self.pipes: list[int] = []
         self.input_pipe = 0
         self.warnings: list[str] = []
@@ -111,23 +113,23 @@ class Container:
         self.child: Child | None = None
         self.pidfd = -1
         self.oom_fd = -1
-        # Whether its parent keeper has died.
+        # Whether the keeper that was the container's parent has died.
         self.is_orphan = False
-        # The number of freezes that include it.
+        # The number of active freezes (see `freezes.Freeze`) that include this container.
         self.freezes = 0
         self.has_stdin = False
         self.has_terminal = False
         self.shares_pids = False
         self.sidecar_target = ""
-        # The write end of its stdin pipe, or its terminal's master.
+        # The write end of the container's stdin pipe, or the master of its terminal, or -1.
         self.input_fd = -1
         self.log: LogPump | None = None
-        # Called with an error or None when a create or start completes.
+        # Callbacks for when a create or start completes. They receive the error, or None on success.
         self.on_settled: list[Callable[[Exception | None], None]] = []
         self.on_exit: list[Callable[[], None]] = []
 
     def apply_plan(self, plan: Plan) -> None:
-        """Copies the fields that are needed later from the plan."""
+        """Copies the settings that the supervisor needs after the start, such as the log options, from the plan."""
         self.annotations = plan["annotations"]
         self.log_options = plan["log"]  # type: ignore[assignment]  # a TypedDict is a dict
         self.has_stdin = plan["stdin"]
@@ -136,8 +138,9 @@ class Container:
         self.sidecar_target = plan.get("partner", "")
 
     def to_wire(self) -> dict[str, object]:
-        """Returns the fields of `protocol.ContainerState`."""
-        # A client that sees the exit expects the log to be complete.
+        """Returns the container's state for a response to a client, as the fields of `protocol.ContainerState`."""
+        # An exited container is reported as running until its last output is logged, because a client that sees the
+        # exit expects the log to be complete.
         is_logging = self.log is not None and self.log.is_awaited
         journal_warnings = self.log.journal.warnings if self.log and self.log.journal else []
         return {
@@ -161,16 +164,23 @@ class Container:
         return json.dumps({**state, "version": STATE_VERSION}, separators=(",", ":")).encode()
 
     def commit(self, request: bytes) -> None:
-        """Writes state.json, including the raw request. The container exists from this point on."""
-        unclosed = self._persistent().removesuffix(b"}")  # the request is JSON already
+        """Writes the container's state.json, with the raw request that created it.
+
+        From this point on, the container exists even if the supervisor restarts.
+        """
+        # The request is already JSON, so it is spliced in without encoding it again.
+        unclosed = self._persistent().removesuffix(b"}")
         replace_file(f"{self.directory}/state.json", unclosed + b',"request":' + request + b"}")
 
     def save(self) -> None:
-        """Writes status.json."""
+        """Saves the container's current state to its status.json, atomically. Raises KernelError if the write fails."""
         replace_file(f"{self.directory}/status.json", self._persistent())
 
     def start_error(self) -> list[str]:
-        """Returns the start error, if any, that its child wrote to disk because the supervisor was down."""
+        """Returns the error message of a start that failed while the supervisor was down, as a list.
+
+        The container's child process has then written the message to disk. The list is empty if there is no message.
+        """
         try:
             fd = os.open(f"{self.directory}/{START_ERROR_FILE}", os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -186,15 +196,16 @@ class Container:
 
 
 class StateWriter:
-    """A writer of status files that retries after failures such as a full disk."""
+    """Writes containers' status.json files, and retries after failures such as a full disk."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        # Pending writes. While there are any, the exit journal must be kept for the next supervisor.
+        # The containers whose status has yet to be written, by ID. While there are any, the exit journal must be kept
+        # for the next supervisor.
         self.waiting: dict[str, Container] = {}
 
     def save(self, container: Container) -> None:
-        """Writes status.json, retrying in the background until that succeeds or the container is deleted."""
+        """Writes a container's status.json, retrying in the background until it works or the container is deleted."""
         try:
             container.save()
         except KernelError as error:
@@ -212,7 +223,7 @@ class StateWriter:
 
 
 def read_request(directory: str) -> dict[str, object]:
-    """Returns the request that created the container."""
+    """Reads the request that created a container, which includes its plan, from state.json in `directory`."""
     with open(f"{directory}/state.json", "rb") as file:
         request = json.load(file)["request"]
     assert isinstance(request, dict)

@@ -1,10 +1,11 @@
-"""The container table and the life cycle operations on it.
+"""The supervisor's table of containers, and the operations that create, start, pause and delete them.
 
-The supervisor can die at any step of a start, and the container's child then has to decide alone whether to run. So the
-state file is always written before the child is told, and the child follows the file if no message comes.
+The supervisor can die at any step of a start, and the container's child process then has to decide alone whether to
+run. So the state file is always written before the child is told to start, and the child follows the file if no message
+arrives.
 
-The status in memory lags behind that file. Clients see "running" only once the child has executed the program, because
-until then the start can still fail, and a failed start leaves no container behind.
+The status in memory lags behind that file. Clients see "running" only once the child has executed the container's
+command, because until then the start can still fail, and a failed start leaves no container behind.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ def unix_ms() -> int:
 
 
 class Supervisor:
-    """The node's containers, by ID.
+    """Keeps track of the node's containers, and creates, starts, pauses and deletes them.
 
     Methods raise RuntimeFailure or KernelError. Slow operations report their result through a callback.
     """
@@ -85,14 +86,14 @@ class Supervisor:
     # ---- lookup ----
 
     def get(self, container_id: object) -> Container:
-        """Returns a container by ID."""
+        """Returns the container with this ID, or raises ContainerNotFound."""
         container = self.containers.get(container_id) if isinstance(container_id, str) else None
         if container is None:
             raise ContainerNotFound(f"no container {container_id!r}; use `list` to see all containers")
         return container
 
     def alive(self) -> list[Container]:
-        """Returns the containers that have processes."""
+        """Returns the containers that have not exited, including those that are still being created."""
         return [entry for entry in self.containers.values() if entry.status != names.STATUS_EXITED]
 
     # ---- create and start ----
@@ -106,9 +107,11 @@ class Supervisor:
         *,
         start: bool,
     ) -> None:
-        """Creates a container and optionally starts it. Repeating the same plan returns the existing container.
+        """Creates a container from its plan, starts it if `start` is set, and then calls `done`.
 
-        The caller still owns `descriptors`.
+        `done` receives the container, and an error or None. The call is idempotent: repeating the same plan reports the
+        existing container, whereas a different plan with the same ID raises ContainerExists. `request` is the raw
+        request, which is saved in the state file. The caller still owns `descriptors`.
         """
         container_id = check_plan(plan, descriptors)
         message = marshal.dumps(plan, 2)  # type: ignore[arg-type]  # a TypedDict is a dict
@@ -191,7 +194,7 @@ class Supervisor:
         self.store.put(names.INPUT_PREFIX + container.id, [fd])
 
     def release_input(self, container: Container) -> None:
-        """Closes the write end of a container's input, or its terminal."""
+        """Closes the write end of a container's stdin pipe, or its terminal's master, here and in the keeper."""
         if container.input_fd >= 0:
             self.pipes.drop_stored(self.store, names.INPUT_PREFIX + container.id, [container.input_fd])
             self.pipes.close(container.input_fd)
@@ -213,10 +216,10 @@ class Supervisor:
             self._abort(container, error)
 
     def _commit(self, container: Container, request: bytes, *, start: bool) -> None:
-        """Commits the container by writing its state file, then releases the child if `start` is set.
+        """Commits a container by writing its state file, then tells its child to execute the command if `start` is set.
 
-        The file gets the status that the container is about to have, which a restarted supervisor must find. In memory
-        it stays CREATING until the child has got there (see `on_child_update`).
+        The file gets the status that the container is about to have, which is what a restarted supervisor must find. In
+        memory, the status stays CREATING until the child has reached that state (see `on_child_update`).
         """
         if not start:
             assert container.child is not None
@@ -237,7 +240,11 @@ class Supervisor:
             return
 
     def on_child_update(self, container: Container) -> None:
-        """Updates a container after its child has become ready, executed the program or failed."""
+        """Advances a container's start after its child process has become ready, executed the command or failed.
+
+        Waiting callers are told once the container is created or running. If the child has failed, the container is
+        removed.
+        """
         child = container.child
         if child is None:
             return
@@ -247,7 +254,9 @@ class Supervisor:
             if container.child is None:  # the commit failed, and the start was aborted
                 return
         if child.executing:
-            self._starts.release_permit(container)  # execve waits if another container holds a lease on the program
+            # Let the next container start now, because execve blocks if another container holds a lease on the
+            # executable.
+            self._starts.release_permit(container)
         if child.closed:
             self.loop.forget(child.channel.fileno())
             if child.failure is None and child.executing:
@@ -282,7 +291,7 @@ class Supervisor:
         child, container.child = container.child, None
         if child is not None:
             child.on_change = None
-            # Both objects have these two descriptors, and each must be closed only once.
+            # The child and the container share these two descriptors, and each must be closed only once.
             child.oom_fd = -1
             container.pidfd = -1
             self.pool.discard(child)
@@ -291,7 +300,10 @@ class Supervisor:
             callback(error)
 
     def start(self, container: Container, done: Callable[[Exception | None], None]) -> None:
-        """Starts a created container."""
+        """Starts a container that was created earlier, and calls `done` with an error or None when that completes.
+
+        Starting a running container succeeds at once. Any other status than "created" raises WrongState.
+        """
         if container.status == names.STATUS_RUNNING:
             done(None)
             return
@@ -319,7 +331,10 @@ class Supervisor:
     # ---- exits ----
 
     def apply_exit(self, pid: int, start: int, status: int, when_unix_ms: int) -> None:
-        """Applies an exit journal entry. This is idempotent."""
+        """Records a process's exit, from the keeper's exit journal, on the container that the process belongs to.
+
+        The exit of any other process, such as an exec'd command, is passed to `on_other_exit`. This is idempotent.
+        """
         container = self.by_pid.get(pid)
         if container is not None and container.start_time == start:
             self.on_exit(container, status, when_unix_ms)
@@ -327,7 +342,10 @@ class Supervisor:
             self.on_other_exit(pid, start, status)
 
     def read_exits(self) -> None:
-        """Applies the new entries of the exit journal."""
+        """Reads the new entries of the keeper's exit journal, and records the exits of those containers and commands.
+
+        It then tells the keeper how much has been processed, so that the keeper can empty a large journal.
+        """
         try:
             entries = self.journal.read()
         except OSError as error:
@@ -341,16 +359,22 @@ class Supervisor:
             fdstore.send(self.store.channel, {"op": "consumed", "offset": offset})
 
     def on_exit(self, container: Container, status: int | None, when_unix_ms: int) -> None:
-        """Records the exit of a container. `status` is the exit code, -N for signal N, or None if unknown."""
+        """Handles a container's exit: saves its exit code, frees its resources and notifies subscribers.
+
+        The container's sidecars are killed, and its log is flushed before the exit event is sent. `status` is the exit
+        code, -N for signal N, or None if it is unknown.
+        """
         if container.status == names.STATUS_EXITED:
             return
-        # This comes first: if the container was a VPN client, those that share its network now bypass the VPN.
+        # Kill the sidecars first: if the container was a VPN client, the containers that share its network namespace
+        # now bypass the VPN.
         self.kill_sidecars(container.id)
         if container.child is not None:
             container.child.read()
             self.on_child_update(container)
             if container.status == names.STATUS_CREATING or container.id not in self.containers:
-                # It exited before its program ran. That is reported as a start failure when its channel closes.
+                # The child exited before it executed the command. That is reported as a start failure when its channel
+                # closes.
                 return
         container.oom_killed = self.cgroups.oom_kills(container.cgroup) > 0
         container.status = names.STATUS_EXITED
@@ -414,14 +438,15 @@ class Supervisor:
     def _remove(self, container: Container) -> None:
         self._finish_log(container)
         if container.log is not None:
-            container.log.stop_waiting()  # A later report could be taken for that of a new container with this ID.
+            # Report the exit now. A later report could be mistaken for the exit of a new container with this ID.
+            container.log.stop_waiting()
         self._release(container)
         self.store.drop(names.CONTROL_PREFIX + container.id)
         container.remove_files()
         self.containers.pop(container.id, None)
 
     def watch_oom(self, container: Container) -> None:
-        """Publishes an event whenever the container runs out of memory."""
+        """Starts watching a container, and sends subscribers an `oom` event whenever it runs out of memory."""
         # During recovery `publish` is not set yet, so it is looked up for each event.
         call_on_oom(
             container, self.loop, self.cgroups, lambda: self.publish({"event": names.EVENT_OOM, "id": container.id})
@@ -430,7 +455,7 @@ class Supervisor:
     # ---- signals, deletion and updates ----
 
     def kill_sidecars(self, target_id: str) -> None:
-        """Kills all processes in the containers that share a container's network namespace."""
+        """Kills the sidecars of the container `target_id`: the containers that joined its network namespace."""
         for sidecar in [each for each in self.by_pid.values() if each.sidecar_target == target_id]:
             send_signal(self.cgroups, sidecar, signal.SIGKILL, all_processes=False)
             self.cgroups.kill(sidecar.cgroup)
@@ -449,7 +474,7 @@ class Supervisor:
             raise WrongState(f"container {container.id} is {container.status}; stop it first, or delete with force")
 
         def delete_once_settled(error: Exception | None) -> None:
-            if error:  # a failed start has removed it
+            if error:  # The failed start has already removed the container.
                 done()
             else:
                 self.delete(container, done, force=True)
@@ -462,7 +487,8 @@ class Supervisor:
             container.on_settled.append(delete_once_settled)
             return
         container.on_exit.append(remove)
-        if len(container.on_exit) == 1:  # otherwise an earlier request has killed it
+        # If there are more callbacks, an earlier request has already killed the container.
+        if len(container.on_exit) == 1:
             self.cgroups.kill(container.cgroup)
             send_signal(self.cgroups, container, signal.SIGKILL, all_processes=False)
 
@@ -477,6 +503,6 @@ class Supervisor:
             self._states.save(container)
 
     def update(self, container: Container, limits: LimitsPlan) -> list[str]:
-        """Changes a container's limits and returns any warnings."""
+        """Changes the cgroup limits of a live container, and returns a warning for each unsupported limit."""
         check_has_processes(container)
         return change_limits(self.cgroups, container.cgroup, limits)

@@ -34,18 +34,21 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.core import Supervisor
     from orch_runtime.supervisor.fork_server import ForkServer
 
-#: For each container. Health checks and hooks have no node-wide limit, because a neighbour could fill it.
+#: The most commands with captured output (health checks and hooks) that can run in one container. There is no node-wide
+#: limit, because another container could use it up.
 MAX_CAPTURED = 16
-#: For the node. An owner gets half of what the others leave, and always one.
+#: The most streaming commands that can run on the node. Each owner may use half of what the other owners leave free,
+#: and can always run one.
 MAX_STREAMING = 512
-#: Commands may use half of the descriptors that new containers must leave free. That is enough for a few of them.
+#: The number of file descriptors that must remain free for a command to start. It is half of what new containers must
+#: leave free, which leaves enough for a few commands.
 _RESERVED_DESCRIPTORS = 64
 _FEW_COMMANDS = 8
 MAX_TIMEOUT_MS = 24 * 3600 * 1000
 
 
 class Execs:
-    """The commands that are running in containers."""
+    """Starts and tracks the commands that are exec'd in the node's containers, such as health checks."""
 
     def __init__(self, supervisor: Supervisor, *, keeper_forks: ForkServer, own_forks: ForkServer) -> None:
         self._supervisor = supervisor
@@ -57,27 +60,29 @@ class Execs:
 
     @property
     def running(self) -> int:
-        """The number of commands."""
+        """The number of exec'd commands that are running in the node's containers."""
         return self._captured.total() + len(self._streaming)
 
     def _check(self, container: Container) -> None:
         if container.status != names.STATUS_RUNNING:
             raise WrongState(f"container {container.id} is {container.status}; exec requires a running container")
-        if self.running >= _FEW_COMMANDS:  # counting descriptors is slow on older kernels
+        # The check is skipped for the first few commands, because counting descriptors is slow on older kernels.
+        if self.running >= _FEW_COMMANDS:
             check_descriptor_headroom(_RESERVED_DESCRIPTORS)
 
     def collect(
         self, container: Container, request: dict[str, object], done: Done, refuse: Callable[[Exception], None]
     ) -> None:
-        """Runs a command and captures its output. `done` receives the fields of `protocol.ExecResult`.
+        """Runs a command in a container and captures its output, as for a health check.
 
-        If the request sets `reap`, the command's descendants are killed when it exits.
-        `refuse` is called instead of `done` if the node turns out to lack the resources to start it.
+        When the command exits, `done` receives the fields of `protocol.ExecResult`. If the request sets `reap`, the
+        command's descendants are killed when it exits. `refuse` is called instead of `done` if the node turns out to
+        lack the resources to start the command.
 
         Raises:
             WrongState: The container is not running, or has too many unfinished commands.
             InvalidConfig: The request is invalid.
-            SupervisorRefused: The supervisor is short of descriptors.
+            SupervisorRefused: The supervisor is running out of file descriptors.
         """
         self._check(container)
         if self._captured[container] >= MAX_CAPTURED:
@@ -107,7 +112,7 @@ class Execs:
             pipes.close(output_writer)
 
         def on_done(result: dict[str, object]) -> None:
-            self._captured -= Counter([container])  # also drops the entry at zero
+            self._captured -= Counter([container])  # Subtracting a Counter also removes the entry when it reaches zero.
             hit_own_limit = command.shortage == errno.EAGAIN and self._is_full(container)
             if not command.shortage or hit_own_limit:
                 done(result)
@@ -127,7 +132,9 @@ class Execs:
         done: Done,
         started: Callable[[], None],
     ) -> StreamingCommand:
-        """Runs a command on the given descriptors, which the caller still owns. Calls `started` after execve.
+        """Starts a command in a container that is connected to the client's streams or a terminal, as for `orch exec`.
+
+        `started` is called after execve, and `done` when the command exits. The caller still owns `descriptors`.
 
         Raises:
             WrongState: The container is not running.
@@ -159,7 +166,7 @@ class Execs:
         return command
 
     def _is_full(self, container: Container) -> bool:
-        """Returns whether the container's own process limit leaves no room for a reaper and its command."""
+        """Returns whether a container's PID limit leaves no room for two more processes: a command and its reaper."""
         try:
             usage = self._supervisor.cgroups.stats(container.cgroup)
         except (OSError, KernelError):
@@ -196,7 +203,11 @@ class Execs:
             command.finish(status if status >= 0 else 128 - status)
 
     def restore(self, container: Container) -> None:
-        """Adopts a container's detached commands after a restart, and hangs up on the others."""
+        """Adopts the streaming exec commands of a container after a restart of the supervisor.
+
+        Detached commands keep running until their deadline, if they have one. The other commands have lost their
+        client, and get SIGHUP and then SIGKILL.
+        """
         for name in os.listdir(container.directory):
             number = name.removeprefix(RECORD_PREFIX)
             if not name.startswith(RECORD_PREFIX) or not number.isdigit():
@@ -204,7 +215,7 @@ class Execs:
             with open(f"{container.directory}/{name}", "rb") as file:
                 record = json.load(file)
             pid = int(number)
-            if start_time(pid) != record["start_time"]:  # it has exited
+            if start_time(pid) != record["start_time"]:  # The command has exited.
                 os.unlink(f"{container.directory}/{name}")
                 continue
             command = StreamingCommand(self._supervisor, pid, -1, -1, _discard_result, container.directory)
@@ -228,7 +239,11 @@ def _confined(container: Container, request: dict[str, object]) -> ProcessPlan:
 
 
 def _streams(request: dict[str, object], descriptors: Sequence[int]) -> tuple[dict[str, int], tuple[int, int]]:
-    """Returns a command's descriptors by name, and the rows and columns of its terminal."""
+    """Validates the descriptors of a streaming exec request, and returns them by name with the terminal's size.
+
+    The names are "stdin", "stdout" and "stderr", or "console" for the socket over which a terminal is sent. The size is
+    (rows, columns), or (0, 0) without a terminal.
+    """
     if request.get("terminal"):
         if len(descriptors) != 1:
             raise InvalidConfig("descriptors", "must be one unix socket, over which the terminal is sent")
@@ -254,7 +269,10 @@ def _texts(request: dict[str, object], key: str) -> list[str]:
 
 
 def _merge(base: ProcessPlan, request: dict[str, object]) -> ProcessPlan:
-    """Returns the container's process plan with the request's arguments, environment, directory and user applied."""
+    """Returns the process settings for an exec command: the container's own, overridden by the request.
+
+    The request supplies the arguments, and optionally more environment variables, a working directory and a user.
+    """
     args = _texts(request, "args")
     if not args or not args[0]:
         raise InvalidConfig("args", "must name a program")

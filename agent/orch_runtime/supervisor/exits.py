@@ -1,4 +1,4 @@
-"""Reads the keeper's exit journal."""
+"""Reads the exit journal, the file in which the keeper records the exit status of each container and command."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ _READ_BYTES = 65536
 
 
 class ExitJournal:
-    """A reader of ROOT/exits.journal. It may return an entry twice, so consumers must be idempotent."""
+    """An incremental reader of ROOT/exits.journal, in which the keeper records the exits of its child processes.
+
+    It may return an entry twice, so consumers must be idempotent.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -20,7 +23,10 @@ class ExitJournal:
         self._offset = 0
 
     def read(self) -> list[tuple[int, int, int, int]]:
-        """Returns the new entries as (pid, start time, status, unix ms)."""
+        """Returns the exits that were journaled since the last call.
+
+        Each is (PID, start time of the process, exit code or -N for signal N, time of the exit in Unix milliseconds).
+        """
         entries: list[tuple[int, int, int, int]] = []
         while True:
             if self._fd < 0:
@@ -55,5 +61,8 @@ class ExitJournal:
                     entries.append((pid, start, status, when))
 
     def consumed(self) -> int:
-        """Returns the offset to report to the keeper, or 0 while the journal is small."""
+        """Returns how many bytes of the exit journal have been read, so that the keeper can be told to empty it.
+
+        Returns 0 while the journal is too small to be worth emptying.
+        """
         return self._offset if self._offset >= JOURNAL_EMPTY_BYTES else 0

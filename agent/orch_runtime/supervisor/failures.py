@@ -10,6 +10,6 @@ RETRY_S = 0.5
 
 
 def log_failure(event: str, error: BaseException, **values: object) -> None:
-    """Writes a failure to the keeper's log."""
+    """Logs an exception as an error event in the runtime's log. An unexpected exception's type is included."""
     kind = "" if isinstance(error, (RuntimeFailure, KernelError)) else f"{type(error).__name__}: "
     log(ERROR, event, **values, error=f"{kind}{error}")

@@ -1,11 +1,11 @@
-"""Transfers file descriptors to the next supervisor when the keeper dies.
+"""Transfers containers' file descriptors to the next supervisor when the keeper dies.
 
 A supervisor stops serving when its keeper dies, so that it does not compete with its successor. It cannot simply exit,
-however. A terminal is hung up when its master closes, and the exit status of a process that something else reaps is
+however. A terminal is hung up when its master closes, and the exit status of a container that another process reaps is
 only available through a pidfd opened earlier.
 
-The old supervisor therefore waits on ROOT/handover.sock. Like the keeper, it sends {"name":N} with descriptors for
-each entry and then {"end":true}. The successor responds with "taken".
+The old supervisor therefore waits on ROOT/handover.sock. Like the keeper, it sends {"name":N} with descriptors for each
+entry and then {"end":true}. The successor responds with "taken".
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from orch_runtime.supervisor.core import Supervisor
 
-#: A supervisor of 0.2.0 may be waiting under this name.
+#: The name of the socket. It must not change, because a supervisor of 0.2.0 may be waiting under this name.
 _SOCKET_NAME = "handover.sock"
 _TAKEN = b"taken"
 _RESPONSE_TIMEOUT_S = 10.0
@@ -37,7 +37,11 @@ _RETENTION_S = 600.0
 
 
 def transfer_fds_and_exit(supervisor: Supervisor) -> NoReturn:
-    """Waits until a successor has taken over the containers' descriptors, then exits."""
+    """Passes the containers' file descriptors to the next supervisor after the keeper has died, and then exits.
+
+    It thaws any frozen containers first, and blocks until a new supervisor connects. It gives up waiting once all
+    containers have exited.
+    """
     try:
         thaw_all(supervisor)
         held = dict(_held(supervisor))
@@ -89,7 +93,10 @@ def _hold(path: str, held: dict[str, list[int]]) -> None:
 
 
 def receive_fds(root: str, store: fdstore.FdStore) -> None:
-    """Receives descriptors from a previous supervisor whose keeper died, and stores them in the new keeper."""
+    """Receives containers' descriptors from a previous supervisor whose keeper died, and stores them in the new keeper.
+
+    Does nothing if no such supervisor is waiting.
+    """
     path = f"{root}/{_SOCKET_NAME}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.settimeout(_RESPONSE_TIMEOUT_S)

@@ -1,8 +1,9 @@
-"""Forks the processes that run in containers, so that none of them is a copy of the supervisor.
+"""The fork server, a small helper process that forks containers and exec'd commands on behalf of the supervisor.
 
 A fork has all of its parent's memory and descriptors, and the supervisor handles the settings and the output of every
-container. A fork server is a copy of the supervisor from before it has read any of them, and it never learns any: it
-receives only flags and descriptors. A child's arguments are in an in-memory file, which only that child reads.
+container, so no process in a container may be a fork of the supervisor. A fork server is forked from the supervisor
+before it has read any such data, and never receives any: it gets only flags and descriptors. A child's arguments are in
+an in-memory file, which only that child reads.
 """
 
 from __future__ import annotations
@@ -38,18 +39,22 @@ _MAINS: dict[str, Callable[..., None]] = {main.__name__: main for main in (run_c
 
 
 class ForkServer:
-    """The supervisor's handle on a fork server. Create it before reading anything about a container.
+    """Starts a fork server, the helper process that forks containers and commands, and sends requests to it.
+
+    Create it before the supervisor reads anything about a container, because the server starts with a copy of the
+    supervisor's memory.
 
     Args:
-        root: The runtime's directory, which `ps` shows.
-        loop: The supervisor's loop.
-        below_keeper: Whether the server and all that it forks are children of the keeper, instead of this process.
+        root: The runtime's directory, which `ps` shows in the server's command line.
+        loop: The supervisor's event loop.
+        below_keeper: Whether the server and the processes that it forks are children of the keeper, instead of the
+            supervisor.
     """
 
     def __init__(self, root: str, loop: Loop, *, below_keeper: bool) -> None:
         self._is_below_keeper = below_keeper
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        # Children need these cached answers, and cannot read the host's /proc at that point.
+        # Fill these caches now. Children need the values at a point where they cannot read the host's /proc.
         last_capability()
         in_user_namespace()
         pid, self._pidfd = process.clone3(process.CLONE_PARENT if below_keeper else 0)
@@ -65,14 +70,15 @@ class ForkServer:
     def fork(
         self, main: Callable[..., None], arguments: dict[str, Any], descriptors: dict[str, int], flags: int = 0
     ) -> tuple[int, int]:
-        """Calls `main` in a new process, and returns its PID and pidfd.
+        """Asks the fork server to fork a process that calls `main`, and returns that process's PID and pidfd.
 
         Args:
-            main: One of `_MAINS`.
-            arguments: Its keyword arguments.
-            descriptors: Further ones, which the caller still owns. Those that are -1 are left out. Two are for the
-                server instead: `cgroup` and `pid_namespace` say where the process starts.
-            flags: The namespaces to create.
+            main: The child's main function, which must be in `_MAINS`.
+            arguments: The keyword arguments of `main`.
+            descriptors: File descriptors to pass to `main` as further keyword arguments. The caller still owns them,
+                and any that are -1 are left out. The entries `cgroup` and `pid_namespace` are used by the server
+                instead, and say where the process starts.
+            flags: The CLONE_NEW* flags of the namespaces to create.
 
         Raises:
             KernelError, OSError: The process cannot be created.
@@ -90,7 +96,7 @@ class ForkServer:
             self._restart_supervisor("it did not respond")
         if failure:
             raise KernelError(*failure)
-        if not pidfds:  # the limit was lowered meanwhile, so the kernel has dropped it
+        if not pidfds:  # The limit of open files was lowered in the meantime, so the kernel has dropped the pidfd.
             os.kill(pid, signal.SIGKILL)
             if not self._is_below_keeper:
                 os.waitpid(pid, 0)
@@ -98,7 +104,10 @@ class ForkServer:
         return pid, pidfds[0]
 
     def _restart_supervisor(self, reason: str) -> NoReturn:
-        """Exits, because only a new supervisor can create a server that knows no container. The keeper starts one."""
+        """Exits the supervisor after its fork server has failed, so that the keeper restarts it.
+
+        Only a new supervisor can fork a server whose memory holds no container's data.
+        """
         try:
             log(ERROR, "fork_server.lost", reason=reason, effect="the supervisor restarts")
             pidfd_send_signal(self._pidfd, signal.SIGKILL)
@@ -111,16 +120,22 @@ def _send(channel: socket.socket, message: Any, descriptors: list[int]) -> None:
 
 
 def _receive(channel: socket.socket) -> tuple[Any, list[int]]:
-    """Returns a message and its descriptors. Raises EOFError if the other process has exited."""
+    """Receives a message and its descriptors on the socket between the supervisor and a fork server.
+
+    Raises EOFError if the other process has exited.
+    """
     data, ancillary, _, _ = channel.recvmsg(MAX_MESSAGE_BYTES, 256, socket.MSG_CMSG_CLOEXEC)
     return marshal.loads(data), unpack_descriptors(ancillary)  # noqa: S302 -- from our own socket pair
 
 
 def _serve(channel: socket.socket, root: str) -> NoReturn:
-    """Forks on request. Raises EOFError or OSError when the supervisor is gone."""
+    """Runs the fork server's main loop, which forks one child for each request from the supervisor.
+
+    Raises EOFError or OSError when the supervisor is gone.
+    """
     rename_process(b"orch-fork\0--root\0" + os.fsencode(root))
     null = os.open(os.devnull, os.O_RDWR)
-    for number in (0, 1, 2):  # the runtime's log is about all containers
+    for number in (0, 1, 2):  # Children must not inherit the runtime's log, which has information about all containers.
         os.dup2(null, number)
     close_all_except(channel.fileno())
     disable_imports()
@@ -143,7 +158,7 @@ def _serve(channel: socket.socket, root: str) -> NoReturn:
 
 
 def _fork(flags: int, descriptors: dict[str, int]) -> tuple[int, int]:
-    if "pid_namespace" in descriptors:  # this moves only future children
+    if "pid_namespace" in descriptors:  # Joining a PID namespace affects only this process's future children.
         process.setns(descriptors.pop("pid_namespace"), process.CLONE_NEWPID, "the container's PID namespace")
     pid, pidfd = process.clone3(flags | process.CLONE_PARENT, descriptors.pop("cgroup", -1))
     if pid:

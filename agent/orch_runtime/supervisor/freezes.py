@@ -1,7 +1,7 @@
-"""Freezes containers for a limited time, so that a client can copy their files.
+"""Freezes containers for a limited time, so that a client can take a consistent copy of their files.
 
-Unlike a pause, a freeze is not a status and is never stored. It ends at its deadline, with the client's connection, or
-with the supervisor: a new one thaws every container whose status is "running".
+Unlike a pause, a freeze does not change the container's status and is never stored. It ends at its deadline, when the
+client disconnects, or when the supervisor restarts: a new supervisor thaws every container whose status is "running".
 """
 
 from __future__ import annotations
@@ -22,11 +22,14 @@ _POLL_S = 0.005
 
 
 class Freeze:
-    """One client's freeze of some containers. Several can overlap.
+    """A temporary freeze of some containers' cgroups, requested by one client.
+
+    Creating the object freezes the containers, and they are thawed by `end` or after `timeout_ms`. Freezes can overlap,
+    and a container stays frozen until its last freeze has ended.
 
     Raises:
-        WrongState: a container is still starting.
-        KernelError: this node cannot freeze containers.
+        WrongState: A container is still starting.
+        KernelError: This node cannot freeze containers.
     """
 
     def __init__(self, supervisor: Supervisor, containers: list[Container], timeout_ms: int) -> None:
@@ -47,7 +50,10 @@ class Freeze:
             raise
 
     def confirm(self, done: Callable[[], None]) -> None:
-        """Calls `done` once the kernel has stopped every process, or the freeze has ended."""
+        """Polls until the kernel has frozen every process of the containers, and then calls `done`.
+
+        `done` is also called if the freeze ends first.
+        """
         cgroups = self._supervisor.cgroups
         alive = [each for each in self._containers if each.status != names.STATUS_EXITED]
         pending = [each for each in alive if not cgroups.is_frozen(each.cgroup)]
@@ -56,10 +62,14 @@ class Freeze:
             return
         self._supervisor.loop.after(_POLL_S, lambda: self.confirm(done))
         for container in pending:
-            cgroups.freeze(container.cgroup, frozen=True)  # cgroup v1 can miss a process until it is asked again
+            # On cgroup v1, the freezer can miss a process until the request is repeated.
+            cgroups.freeze(container.cgroup, frozen=True)
 
     def end(self) -> None:
-        """Thaws the containers, unless that has happened."""
+        """Ends the freeze and thaws its containers, except those that are paused or in another freeze.
+
+        It is idempotent.
+        """
         if self.has_ended:
             return
         self.has_ended = True

@@ -1,7 +1,7 @@
-"""Copies container output to systemd's journal, in its native protocol, without ever waiting for it.
+"""Forwards container output to journald, in its native protocol, without ever blocking.
 
-Lines that the journal does not take at once wait in a bounded queue. What does not fit is dropped, and an entry in its
-place says how many lines are missing. The log file always has them.
+Lines that journald does not accept at once wait in a bounded queue. Lines that do not fit are dropped, and an entry in
+their place says how many are missing. They are still in the container's log file.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from orch_runtime.log import WARNING, log
 SOCKET_PATH = "/run/systemd/journal/socket"
 _CONTAINER_BYTES = 8 << 20
 _NODE_BYTES = 32 << 20
-#: Once floods have filled the node's queue, each container may still queue this much, up to a total.
+#: Once noisy containers have filled the node's queue, each container may still queue _QUIET_BYTES, until the queue
+#: reaches _QUIET_NODE_BYTES. This keeps the lines of quiet containers from being dropped.
 _QUIET_BYTES = 64 << 10
 _QUIET_NODE_BYTES = 48 << 20
-#: What a queued line costs beyond its length.
+#: The memory that a queued line uses in addition to its length.
 _OVERHEAD_BYTES = 128
 _BATCH_LINES = 256
 _RECONNECT_S = 0.25
@@ -28,12 +29,12 @@ _PRIORITIES = {"stdout": b"6", "stderr": b"3"}
 
 
 def _field(name: str, value: bytes) -> bytes:
-    """Encodes a field with its length, so that no value can start another field."""
+    """Encodes one field of a journald entry in the length-prefixed form, so that a value cannot inject other fields."""
     return b"%s\n%s%s\n" % (name.encode(), len(value).to_bytes(8, "little"), value)
 
 
 class JournalStream:
-    """The output of one container. `fields` are added to each of its entries."""
+    """Forwards the output of one container to journald. `fields` are added to each of its journal entries."""
 
     def __init__(self, loop: Loop, fields: dict[str, str]) -> None:
         self._sender = _sender_of(loop)
@@ -43,13 +44,16 @@ class JournalStream:
         self.warnings = [] if has_journal else ["journald does not run on this node: only orch logs has the output"]
 
     def write(self, records: list[bytes], stream: str, time: str, *, at_end: bool = False) -> None:
-        """Queues records. One without a newline is part of a longer line, unless it is the last and `at_end` is set."""
+        """Queues lines of the container's output for journald, or drops and counts them if the queue is full.
+
+        A record without a newline is marked as part of a longer line, unless it is the last record and `at_end` is set.
+        """
         common = b"PRIORITY=%s\nSYSLOG_TIMESTAMP=%s\n" % (_PRIORITIES[stream], time.encode())
         for position, record in enumerate(records):
             share_bytes = _CONTAINER_BYTES if self._sender.queued_bytes < _NODE_BYTES else _QUIET_BYTES
             if self.queued_bytes >= share_bytes or self._sender.queued_bytes >= _QUIET_NODE_BYTES:
                 if not self._unreported and self._sender.queued_bytes < 2 * _NODE_BYTES:
-                    self._sender.add(self, b"")  # becomes the notice about dropped lines
+                    self._sender.add(self, b"")  # An empty entry is sent as the notice about dropped lines.
                 self._unreported += len(records) - position
                 return
             is_last_output = at_end and position == len(records) - 1
@@ -59,10 +63,10 @@ class JournalStream:
                 self._sender.add(self, common + b"CONTAINER_PARTIAL_MESSAGE=true\n" + _field("MESSAGE", record))
 
     def send(self, connection: socket.socket, body: bytes) -> None:
-        """Sends an entry. An empty body stands for the lines that were dropped.
+        """Sends one queued entry to journald. An empty `body` sends a notice of how many lines were dropped.
 
         Raises:
-            OSError: the journal has not taken it.
+            OSError: journald did not accept the entry.
         """
         if body:
             connection.send(self._header + body)
@@ -73,7 +77,10 @@ class JournalStream:
 
 
 class _Sender:
-    """The node's queue and connection. The queue outlives containers, so their last lines arrive too."""
+    """The supervisor's connection to journald, with one queue of entries for all containers.
+
+    The queue outlives the containers, so their last lines are still delivered after they exit.
+    """
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop

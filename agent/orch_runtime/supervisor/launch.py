@@ -24,15 +24,16 @@ if TYPE_CHECKING:
 
 _RESERVED_DESCRIPTORS = 128
 _REQUIRED_KEYS = {"id", "rootfs", "stage", "stage_key", "mounts", "process", "limits", "log", "network"}
-#: Only mapped users can create files in an idmapped mount. This lets the host's root copy files into a container
-#: without CAP_SETUID; it then changes their owner. The container's own namespace does not have this mapping.
+#: An additional ID mapping, for the host's root user, in a container's idmapped mounts. Only mapped users can create
+#: files in such a mount. This lets the host's root copy files into a container without CAP_SETUID, and then change
+#: their owner. The container's own user namespace does not have this mapping.
 _HOST_ROOT_IN_MOUNTS = ((1 << 31) - 2, 0, 1)
 
 
 def check_plan(plan: object, descriptors: list[int]) -> str:
-    """Checks the parts of a plan that could harm the supervisor and returns its ID.
+    """Checks the parts of a container's plan that could harm the supervisor, and returns the container's ID.
 
-    Other errors surface in the child.
+    Raises InvalidConfig if one is invalid. Other errors surface later, in the container's child process.
     """
     if not isinstance(plan, dict):
         raise InvalidConfig("plan", "must be an object created by compile_config")
@@ -53,9 +54,10 @@ def _is_file_name(text: str) -> bool:
 
 
 def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
-    """Removes CAP_MKNOD if device rules are not enforced, since the process could use it to open the host's disks.
+    """Returns a container's process settings without CAP_MKNOD if the host cannot enforce device rules.
 
-    A process with CAP_SYS_ADMIN keeps it: it can mount the host's devices anyway.
+    The process could otherwise create device nodes and open the host's disks. A process with CAP_SYS_ADMIN keeps the
+    capability, because it can mount the host's devices anyway.
     """
     masks = process["capabilities"].copy()
     has_sys_admin = masks["bounding"] & (1 << NUMBERS["CAP_SYS_ADMIN"])
@@ -67,10 +69,12 @@ def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
 
 
 def with_target_network(plan: Plan, containers: dict[str, Container]) -> Plan:
-    """Returns a plan that joins the network namespace of its target container, if it is a sidecar.
+    """Returns a sidecar's plan, changed to join the network namespace of its target container.
+
+    The plan of a container that is not a sidecar is returned unchanged.
 
     Raises:
-        WrongState: the target does not run.
+        WrongState: The target container is not running.
     """
     if "partner" not in plan:
         return plan
@@ -91,7 +95,9 @@ def open_netns(plan: Plan) -> int:
 
 
 def open_userns(plan: Plan, *extra: IdMap) -> int:
-    """Creates a user namespace that maps the container's IDs and `extra`. Returns -1 if the plan has none.
+    """Creates a user namespace with the container's ID mapping and the `extra` mappings, and returns its descriptor.
+
+    Returns -1 if the container does not use a user namespace.
 
     Raises:
         SupervisorRefused: The kernel refused to create the namespace.
@@ -110,7 +116,9 @@ def open_userns(plan: Plan, *extra: IdMap) -> int:
 
 
 def check_descriptor_headroom(reserved: int = _RESERVED_DESCRIPTORS) -> None:
-    """Checks that enough descriptors remain for accepting clients and handling exits.
+    """Checks that the supervisor has more than `reserved` free file descriptors.
+
+    The reserved descriptors are needed for accepting clients and handling exits.
 
     Raises:
         SupervisorRefused: Only the reserved descriptors are left.
@@ -127,10 +135,14 @@ def check_descriptor_headroom(reserved: int = _RESERVED_DESCRIPTORS) -> None:
 
 
 def create_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[int], int]:
-    """Returns the container's standard streams (-1 for /dev/null), the output readers and the stdin writer.
+    """Creates the pipes for a container's standard streams, unless the client has supplied `descriptors`.
 
     If the plan has a terminal, the child creates it and uses it for all three streams. The supervisor then needs only
-    one pipe, to buffer its output.
+    one pipe, to buffer the terminal's output.
+
+    Returns:
+        The container's [stdin, stdout, stderr] with -1 for /dev/null, the supervisor's read ends of the output pipes,
+        and its write end of the stdin pipe or -1.
     """
     if descriptors:
         return descriptors, [], -1
@@ -144,7 +156,10 @@ def create_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[
 
 
 def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
-    """Creates the pipes that the plan needs and returns the write end of stdin, or -1."""
+    """Creates the pipes for a container's standard streams, and returns the write end of stdin, or -1.
+
+    The container's ends are stored in `streams`, and the read ends of the output pipes are appended to `readers`.
+    """
     if plan["terminal"] is not None:
         reader, both = _create_pipe()
         os.close(both)
@@ -159,7 +174,7 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
             os.fchmod(reader, 0o622)
     if not plan["stdin"]:
         return -1
-    if plan["stdin_closable"]:  # a process that held both ends would never read end of file
+    if plan["stdin_closable"]:  # Use a plain pipe, because a process that held both ends would never read end of file.
         streams[0], writer = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(writer, False)
         return writer
@@ -171,10 +186,10 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
 
 
 def _create_pipe() -> tuple[int, int]:
-    """Creates a pipe and returns its read end and a read-write descriptor for the container.
+    """Creates a pipe for a container's stream, and returns a read end and a read-write descriptor for the container.
 
-    Because the container holds both ends, it blocks instead of getting EPIPE or end of file if the supervisor or keeper
-    dies.
+    Because the container then holds both ends, it blocks instead of getting EPIPE or end of file if the supervisor or
+    the keeper dies.
     """
     reader, writer = os.pipe2(os.O_CLOEXEC)
     os.close(writer)
@@ -186,7 +201,13 @@ def _create_pipe() -> tuple[int, int]:
 
 
 def assign_child(pool: ChildPool, container: Container, plan: Plan, descriptors: list[int]) -> tuple[list[int], int]:
-    """Sends the plan to a child, which starts its set-up. Returns the output readers and the stdin writer."""
+    """Takes a child process from the pool for a new container, and sends it the plan so that it starts its set-up.
+
+    This also creates the container's state directory, its standard streams and any user namespace.
+
+    Returns:
+        The read ends of the container's output pipes, and the write end of its stdin pipe or -1.
+    """
     ours: list[int] = []
     theirs = list(descriptors)
     try:

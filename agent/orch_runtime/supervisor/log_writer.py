@@ -29,23 +29,25 @@ if TYPE_CHECKING:
     from orch_runtime.pipe_server import PipeServer
 
 LINE_BYTES = 16384
-#: The first part of a UTF-8 character or of CR LF. A long line is split before it.
+#: Matches an incomplete UTF-8 character, or the CR of a CR LF, at the end of a chunk. A long line is split before it.
 _UNFINISHED = re.compile(rb"(\r|[\xc2-\xf4]|[\xe0-\xf4][\x80-\xbf]|[\xf0-\xf4][\x80-\xbf]{2})\Z")
 _ROUNDS = 16
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
-#: A disk is nearly full when less than both of these is free.
+#: A disk counts as nearly full when its free space is below both this fraction of its size and _RESERVE_BYTES.
 _RESERVE_SHARE = 0.05
 _RESERVE_BYTES = 1 << 30
-#: A log may then have this share of what is free. So a small one keeps the lines that may say what has filled the disk.
+#: On a nearly full disk, a log stops growing once it exceeds this fraction of the free space. A small log therefore
+#: keeps its lines, which may explain what has filled the disk.
 _LOG_SHARE = 1 / 32
 _DISK_CHECK_BYTES = 1 << 20
 
 
 class LogFile:
-    """An append-only file of records that is rotated by size.
+    """A container's log file, which is only appended to and is rotated by size.
 
-    On a nearly full disk, a large one is rotated early and replaces its oldest file. That needs no running agent.
+    On a nearly full disk, a large log stops growing: it is rotated early, and overwrites its oldest file. This works
+    even while the agent is not running.
     """
 
     def __init__(self, path: str, max_bytes: int, max_files: int) -> None:
@@ -83,7 +85,7 @@ class LogFile:
     def _files_to_keep(self) -> int:
         if not self._must_not_grow():
             return self._max_files
-        count = max(2, 1 + len(self._older_sizes()))  # With only one, each rotation would lose the newest lines.
+        count = max(2, 1 + len(self._older_sizes()))  # With only one file, each rotation would lose the newest lines.
         return min(count, self._max_files)
 
     def _rotate(self) -> None:
@@ -103,9 +105,9 @@ class LogFile:
         self._open()
 
     def write(self, lines: list[bytes]) -> None:
-        """Appends lines. If writing fails, for example on a full disk, they are dropped and counted.
+        """Appends encoded lines to the log. If writing fails, for example on a full disk, they are dropped and counted.
 
-        A line in their place reports them as soon as it can be written.
+        A notice with the number of dropped lines is logged as soon as writing works again.
         """
         if missing := self.dropped - self._reported:
             text = f"orch: {missing} lines were dropped because the log could not be written"
@@ -115,7 +117,10 @@ class LogFile:
         self.dropped += self._append(lines)
 
     def _end_of_fitting(self, lines: list[bytes], start: int) -> int:
-        """Returns the position after the last line that fits. An empty file takes one line of any length."""
+        """Returns the index after the last line, counting from `start`, that fits into the current log file.
+
+        An empty file accepts one line of any length.
+        """
         size = self._size
         for position in range(start, len(lines)):
             if size and size + len(lines[position]) > self._max_bytes:
@@ -124,7 +129,7 @@ class LogFile:
         return len(lines)
 
     def _append(self, lines: list[bytes]) -> int:
-        """Returns the number of lines that could not be written."""
+        """Writes lines to the log file, rotating it as needed, and returns how many could not be written."""
         position = dropped = 0
         while position < len(lines):
             start = position
@@ -168,9 +173,9 @@ def _encode(records: list[bytes], stream: str, now: str) -> list[bytes]:
 
 
 def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
-    """Splits data into records and returns them with the number of bytes consumed.
+    """Splits container output into log records, one per line, and returns them with the number of bytes consumed.
 
-    An incomplete line is held back unless it is too long or `at_end` is set.
+    An incomplete last line is left unconsumed, unless it is too long or `at_end` is set.
     """
     records: list[bytes] = []
     position = 0
@@ -192,7 +197,10 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
 
 
 class AttachedClient:
-    """An attached client. A slow client misses output or, if `lossless` is set, slows the container down."""
+    """A client that is attached to a container's output, and receives it through a pair of pipes.
+
+    A slow client misses output or, if `lossless` is set, slows the container down.
+    """
 
     def __init__(
         self, loop: Loop, descriptors: list[int], on_close: Callable[[AttachedClient], None], *, lossless: bool = False
@@ -208,16 +216,20 @@ class AttachedClient:
             loop.watch(fd, lambda _events: self.close(), 0)
 
     def is_congested(self) -> bool:
-        """Returns whether output must be held back.
+        """Returns whether this is a lossless client that is too far behind to be sent more output for now.
 
-        Some pipe space is reserved for the final flush, which cannot wait.
+        That is the case when one of its pipes is more than a quarter full. The rest of the pipe is reserved for the
+        final flush, which cannot wait.
         """
         return self._lossless and any(
             unread_bytes(fd) > fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) // 4 for fd in self._descriptors.values()
         )
 
     def forward(self, stream: str, data: bytes) -> None:
-        """Forwards container output to the client."""
+        """Writes container output to the client's stdout or stderr pipe, without blocking.
+
+        Bytes that do not fit are dropped, and the client is later told how many.
+        """
         fd = self._descriptors.get(stream, -1)
         if fd < 0:
             return
@@ -245,10 +257,10 @@ class AttachedClient:
 
 
 class LogPump:
-    """A pump that copies a container's output from its pipes to its log file and attached clients.
+    """Copies a container's output from its pipes to its log file, its attached clients and, optionally, journald.
 
-    Terminal output is first written to a pipe, so that an incomplete line survives a supervisor restart. The
-    container does not have that pipe, so it needs no pipe server.
+    Terminal output is first written to a pipe, so that an incomplete line survives a supervisor restart. The container
+    has no access to that pipe and cannot lock it, so it is read without the pipe server.
     """
 
     def __init__(
@@ -281,17 +293,18 @@ class LogPump:
             assert isinstance(max_files, int)
             self._file = LogFile(path, max_bytes, max_files)
         self._outputs = [] if has_terminal else [self._follow(fd) for fd in descriptors]
-        self._unfinished = len(self._outputs) + 1  # the pipes, and the call of `finish`
+        # The log is closed when this reaches 0. It counts each output pipe, and the call of `finish`.
+        self._unfinished = len(self._outputs) + 1
         self._on_flushed: Callable[[], None] | None = None
 
     @property
     def dropped(self) -> int:
-        """The number of lines that could not be written."""
+        """The number of lines that could not be written to the container's log file."""
         return self._file.dropped if self._file is not None else 0
 
     @property
     def descriptors(self) -> list[int]:
-        """The pipes that are still open, stdout first."""
+        """The read ends of the container's output pipes that are still open, stdout first."""
         return list(self._open)
 
     def _follow(self, fd: int) -> OutputPipe:
@@ -303,14 +316,18 @@ class LogPump:
         return any(client.is_congested() for client in self.clients)
 
     def _take(self, fd: int, data: bytes, *, at_end: bool) -> int:
-        """Forwards and logs the data at the start of a pipe. Returns the number of bytes to remove from it."""
+        """Forwards the data at the start of an output pipe to attached clients, and logs its complete lines.
+
+        Returns the number of bytes that were logged and can be removed from the pipe.
+        """
         stream = self._open[fd]
         for client in list(self.clients):
             client.forward(stream, data[self._forwarded[fd] :])
         records, consumed = split_lines(data, at_end=at_end)
         self._forwarded[fd] = len(data) - consumed
         if records:
-            self._write(records, stream, at_end=at_end and self._terminal < 0)  # an open terminal may continue the line
+            # While the terminal is open, more of the last line may follow.
+            self._write(records, stream, at_end=at_end and self._terminal < 0)
         return consumed
 
     def _write(self, records: list[bytes], stream: str, *, at_end: bool) -> None:
@@ -328,7 +345,10 @@ class LogPump:
             os.read(pipe, self._take(pipe, data, at_end=at_end))
 
     def follow_terminal(self, terminal: int) -> None:
-        """Logs a terminal's output as stdout. The caller still owns the descriptor."""
+        """Starts reading a container's terminal and logging its output as stdout.
+
+        The caller still owns the descriptor.
+        """
         self._terminal = terminal
         os.set_blocking(terminal, False)
         self._loop.watch(terminal, lambda _events: self._read_terminal(_ROUNDS), EDGE_READ)
@@ -344,7 +364,7 @@ class LogPump:
         for _ in range(rounds):
             if self._terminal < 0:
                 return
-            may_wait = rounds != _LAST_ROUNDS  # the final flush cannot
+            may_wait = rounds != _LAST_ROUNDS  # The final flush cannot wait for slow clients.
             if may_wait and self._is_congested():
                 if not self._is_postponed:
                     self._is_postponed = True
@@ -365,9 +385,10 @@ class LogPump:
         self._loop.after(0, lambda: self._read_terminal(_ROUNDS))
 
     def finish(self, release: Callable[[list[int]], None] = lambda _pipes: None) -> None:
-        """Flushes the remaining output, including incomplete lines, passes the pipes to `release` and closes them.
+        """Logs an exited container's remaining output, including incomplete lines, and closes its pipes and log file.
 
-        If another process holds a pipe's lock, the flush continues in the background.
+        `release` is called with the pipes before they are closed. If another process holds a pipe's lock, the flush
+        continues in the background.
         """
         if self._is_finished:
             return
@@ -388,18 +409,18 @@ class LogPump:
         self._close_if_last()
 
     def when_flushed(self, action: Callable[[], None]) -> None:
-        """Calls `action` once `finish` has logged the last line, which it may have done already."""
+        """Calls `action` once `finish` has logged the container's last line, or at once if it already has."""
         self._on_flushed = action
         if not self._unfinished:
             self.stop_waiting()
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the action of `when_flushed` has yet to be called."""
+        """Whether a callback from `when_flushed` is still waiting for the container's last output to be logged."""
         return self._on_flushed is not None
 
     def stop_waiting(self) -> None:
-        """Calls the action of `when_flushed` now, if there is one."""
+        """Calls the pending `when_flushed` callback, if there is one, without waiting for the log to be flushed."""
         action, self._on_flushed = self._on_flushed, None
         if action is not None:
             action()
@@ -414,6 +435,6 @@ class LogPump:
         for client in list(self.clients):
             client.close()
         if self._file is not None:
-            self._file.write([])  # reports dropped lines
+            self._file.write([])  # An empty write logs the notice about any dropped lines.
             self._file.close()
         self.stop_waiting()

@@ -1,4 +1,7 @@
-"""The supervisor's entry point. The keeper starts it with the descriptor store on descriptor 3."""
+"""The supervisor's entry point.
+
+The keeper starts this module, and passes the socket to its descriptor store as file descriptor 3.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ _COLLECT_AFTER_OBJECTS = 1000
 
 
 def _use_quiet_moment(pool: ChildPool) -> bool:
-    """Refills the pool, and then frees reference cycles. Returns whether work remains."""
+    """Does one step of idle-time work: refills the pool of pre-forked children, or else runs garbage collection.
+
+    Returns whether more work remains.
+    """
     if pool.refill():
         return True
     if gc.get_count()[0] > _COLLECT_AFTER_OBJECTS:
@@ -40,7 +46,10 @@ def _use_quiet_moment(pool: ChildPool) -> bool:
 
 
 def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
-    """Restores or creates the listening socket. The keeper holds it so that clients queue during a restart."""
+    """Returns the supervisor's listening socket, which is restored from the keeper or else newly created.
+
+    The keeper holds the socket open, so that clients queue instead of failing while the supervisor restarts.
+    """
     restored = store.restored.pop("listen", None)
     if restored is not None:
         return socket.socket(fileno=restored[0])
@@ -50,7 +59,7 @@ def _listen(root: str, store: fdstore.FdStore) -> socket.socket:
 
 
 def _acquire_lock(root: str, channel: socket.socket) -> bool:
-    """Waits for the lock that keeps two supervisors from replacing each other's sockets.
+    """Waits for and takes the lock that keeps two supervisors from replacing each other's sockets.
 
     The lock is held until this process exits or starts to transfer its descriptors to a successor.
 
@@ -89,14 +98,16 @@ def main(arguments: list[str]) -> int:
     if store.fileno() < 0:
         sys.stderr.write("supervisor: must be started by the container shim (keeper)\n")
         return 2
-    # Children inherit this. Their /proc/PID would otherwise show a container the host's interpreter.
+    # Children inherit this flag. Their /proc/PID would otherwise expose the host's interpreter to a container.
     process.prctl(process.PR_SET_DUMPABLE, 0)
-    # Children share this memory copy-on-write. Collections must not touch it, and must not delay a start.
+    # Children share this memory copy-on-write. Garbage collection must not touch it, and must not delay a container's
+    # start.
     gc.collect()
     gc.disable()
     gc.freeze()
     loop = Loop(_log_callback_error)
-    # Whatever this process has read up to here is copied into every container.
+    # Everything that this process has read up to here is copied into every container, so no container's data may be
+    # read earlier.
     keeper_forks = ForkServer(root, loop, below_keeper=True)
     own_forks = ForkServer(root, loop, below_keeper=False)
     pipes = fork_pipe_server(root, loop)

@@ -1,4 +1,4 @@
-"""Notices that a container has run out of memory."""
+"""Watches a container's cgroup for out-of-memory (OOM) events."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def call_on_oom(container: Container, loop: Loop, cgroups: CgroupBackend, action
         if not cgroups.ran_out_of_memory(fd):
             return
         if cgroups.version == 1 and "/" in container.cgroup:
-            # Cgroup v1 notifies every container of a full quota group, before it chooses a victim.
+            # When a quota's cgroup runs out of memory, cgroup v1 notifies every container in it before choosing a
+            # victim. Wait, and report only if this container had a process killed.
             loop.after(_OOM_VICTIM_S, report_if_killed)
         else:
             report()

@@ -42,7 +42,7 @@ _LIMIT_NAMES = {
 
 
 class Operations:
-    """The handlers, one per protocol operation."""
+    """The supervisor's request handlers. `handlers` maps the name of each protocol operation to its handler."""
 
     def __init__(self, supervisor: Supervisor, execs: Execs) -> None:
         self.supervisor = supervisor
@@ -112,7 +112,7 @@ class Operations:
 
     def _list(self, request: Request) -> dict[str, object]:
         containers = [container.to_wire() for container in self.supervisor.containers.values()]
-        if request.fields.get("brief"):  # annotations are user data and may not all fit in one packet
+        if request.fields.get("brief"):  # Omit the annotations, which are user data and may not all fit in one packet.
             containers = [{**container, "annotations": {}} for container in containers]
         return {"containers": containers}
 
@@ -144,7 +144,11 @@ class Operations:
         peer.on_close[seq] = command.hang_up
 
     def _command(self, request: Request) -> StreamingCommand:
-        """Returns the command on the same connection whose request number is `exec`."""
+        """Returns the running command that an `exec-signal` or `exec-detach` request refers to.
+
+        The request's field `exec` is the sequence number of the request that started the command on the same
+        connection. Raises ContainerNotFound if that command is not running.
+        """
         seq = request.fields.get("exec")
         command = self._running.get((request.peer, seq)) if isinstance(seq, int) else None
         if command is None:
@@ -154,7 +158,10 @@ class Operations:
         return command
 
     def _exec_detach(self, request: Request) -> dict[str, object]:
-        """Detaches a command. The client sends its ends of the streams."""
+        """Handles `exec-detach`, which lets an exec'd command keep running after its client disconnects.
+
+        The client sends its ends of the command's streams with the request, and the supervisor takes them over.
+        """
         self._command(request).detach([os.dup(fd) for fd in request.descriptors])
         request.peer.on_close.pop(request.fields["exec"], None)
         return {}
@@ -200,7 +207,10 @@ class Operations:
         return {}
 
     def _helper_cgroups(self, request: Request) -> dict[str, object]:
-        """Returns the directories in which a process's memory is charged to the container `id` or to a `group`."""
+        """Handles `helper-cgroups`, which tells a helper process of the agent which cgroup directories to join.
+
+        Joining them charges the helper's memory to the container in the field `id`, or else to the quota in `group`.
+        """
         cgroups = self.supervisor.cgroups
         groups = self.supervisor.pool.groups
         container = self._container(request) if "id" in request.fields else None
@@ -209,7 +219,9 @@ class Operations:
         elif not container.cgroup:
             raise WrongState(f"container {container.id} has not started yet; try again")
         elif container.status == names.STATUS_PAUSED and cgroups.version == 2:
-            paths = groups.helper_paths(os.path.dirname(container.cgroup))  # it would freeze in the container's cgroup
+            # The helper would be frozen in the paused container's cgroup, so it is charged to the container's quota
+            # instead.
+            paths = groups.helper_paths(os.path.dirname(container.cgroup))
         else:
             paths = cgroups.memory_paths(container.cgroup)
         return {"paths": paths}
@@ -219,7 +231,11 @@ class Operations:
         return {}
 
     def _freeze(self, request: Request) -> None:
-        """Freezes those of the containers `ids` that have processes. A connection can do this once."""
+        """Handles `freeze`, which freezes the containers in `ids` for at most `timeout_ms`.
+
+        Exited and unknown containers are skipped. The response is sent once the kernel has frozen all processes. Each
+        connection can freeze only once, and closing it ends the freeze.
+        """
         ids = request.fields.get("ids")
         timeout_ms = request.fields.get("timeout_ms")
         if not isinstance(ids, list):
@@ -235,7 +251,10 @@ class Operations:
         freeze.confirm(lambda: request.respond({}))
 
     def _thaw(self, request: Request) -> dict[str, object]:
-        """Ends the connection's freeze, and returns whether it has lasted until now."""
+        """Handles `thaw`, which thaws the containers that this connection has frozen.
+
+        `was_frozen` in the response is False if there was no freeze, or if it had already timed out.
+        """
         freeze = self._freezes.get(request.peer)
         if freeze is None or freeze.has_ended:
             return {"was_frozen": False}

@@ -1,7 +1,8 @@
 """Reads the output of containers and commands through the supervisor's pipe server.
 
-A container can make any read of its pipe block (see `pipe_server`), and the supervisor can die with data in hand. So it
-only asks the server for a copy of the data, and each request removes what was handled after the previous one.
+A container can make any read of its pipe block (see `pipe_server`), and the supervisor could die after reading data but
+before logging it. So the supervisor only asks the server for a copy of the data. Each request also removes the bytes
+that were handled since the previous request.
 """
 
 from __future__ import annotations
@@ -25,13 +26,17 @@ if TYPE_CHECKING:
 
 CONGESTION_RETRY_S = 0.01
 _FIRST_RECHECK_S, _LONGEST_RECHECK_S = 0.002, 1.0
-# The loop waits this long at most for a container's last output, and spends at most this share of its time on that.
+# The event loop blocks for at most _LONGEST_WAIT_S to wait for a container's last output, and spends at most the
+# fraction _WAIT_SHARE of its time on such waits.
 _LONGEST_WAIT_S = 1.0
 _WAIT_SHARE = 0.1
 
 
 def fork_pipe_server(root: str, loop: Loop) -> pipe_server.PipeServer:
-    """Starts the supervisor's pipe server. A fork needs less memory than a new interpreter."""
+    """Forks the supervisor's pipe server, the helper process that does blocking I/O on containers' pipes.
+
+    A fork needs less memory than a new interpreter. If the server dies, the supervisor exits and is restarted.
+    """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     if os.fork() == 0:
         try:
@@ -56,17 +61,20 @@ def _is_readable(fd: int, timeout_s: float = 0) -> bool:
 
 
 class OutputPipe:
-    """Offers the data in a pipe to `take`, and removes only what that has taken. The caller still owns the pipe.
+    """Reads a container's output pipe through the pipe server, and passes the data to the callback `take`.
+
+    Only the bytes that the callback has consumed are removed from the pipe. The caller still owns the pipe.
 
     Args:
-        loop: The supervisor's loop.
-        pipes: Its pipe server.
-        fd: The read end.
-        take: Gets the data and whether the process has exited. Returns the number of bytes that it has taken.
-        is_congested: Returns whether data must be held back.
+        loop: The supervisor's event loop.
+        pipes: The supervisor's pipe server.
+        fd: The read end of the pipe.
+        take: Receives the data and whether the process has exited. Returns the number of bytes that it has consumed.
+        is_congested: Returns whether reading must pause because a client is too slow.
     """
 
-    #: When all earlier calls of `wait`, for any pipe, have been made up for by time without waiting.
+    #: The rate limit of `wait`, shared by all pipes: the monotonic time at which its full time budget is available
+    #: again.
     _rested_at = 0.0
 
     def __init__(
@@ -88,9 +96,9 @@ class OutputPipe:
         self._has_changed = False
         self._timer: Timer | None = None
         self._recheck_s = _FIRST_RECHECK_S
-        #: Set between `finish` and its end.
+        #: The callback that was passed to `finish`, until the last output has been read. Otherwise None.
         self._done: Callable[[], None] | None = None
-        #: How many of the bytes that were in the pipe at `finish` have yet to be offered.
+        #: How many of the bytes that were in the pipe when `finish` was called have yet to be passed to `take`.
         self._remaining: int | None = None
         os.set_blocking(fd, False)
         loop.watch(fd, self._on_change, EDGE_READ)
@@ -118,7 +126,7 @@ class OutputPipe:
 
     def _on_response(self) -> None:
         if not _is_readable(self._channel.fileno()):
-            return  # `wait` has handled it
+            return  # `wait` has already handled this response.
         self._is_asking = False
         try:
             data, unread = pipe_server.response(self._channel)
@@ -134,12 +142,16 @@ class OutputPipe:
                 self._recheck_s = _FIRST_RECHECK_S
                 self._ask(consumed)
             elif data:
-                # A write that fills a non-empty pipe blocks without an event (Linux: fs/pipe.c, pipe_write).
+                # An incomplete line remains, so poll the pipe with backoff. A write that fills a non-empty pipe blocks
+                # without causing an epoll event (Linux: fs/pipe.c, pipe_write).
                 self._set_timer(self._recheck_s, self._ask)
                 self._recheck_s = min(self._recheck_s * 2, _LONGEST_RECHECK_S)
 
     def finish(self, done: Callable[[], None]) -> None:
-        """Offers what is in the pipe now, then stops and calls `done`. A writer that remains cannot prolong this."""
+        """Passes the data that is in the pipe now to the `take` callback, then stops reading and calls `done`.
+
+        A process that keeps writing to the pipe cannot prolong this.
+        """
         self._done = done
         if not _is_readable(self._fd):
             self.stop()
@@ -150,7 +162,7 @@ class OutputPipe:
         self._ask()
 
     def _take_last(self, data: bytes, unread: int) -> None:
-        if self._has_changed:  # this answers a request from before `finish`
+        if self._has_changed:  # This response belongs to a request from before `finish`, so ask again.
             self._ask()
             return
         if self._remaining is None:
@@ -163,7 +175,10 @@ class OutputPipe:
             self.stop()
 
     def wait(self) -> None:
-        """Holds up the loop until `finish` is done. If that takes too long, it continues in the background."""
+        """Blocks the event loop until `finish` has read the pipe's last output, or the time budget has run out.
+
+        If the budget runs out, reading continues in the background.
+        """
         while self._done is not None:
             now = time.monotonic()
             rested_at = max(OutputPipe._rested_at, now)
@@ -175,7 +190,10 @@ class OutputPipe:
             self._on_response()
 
     def stop(self) -> None:
-        """Stops reading. Call this or `finish` before closing the pipe."""
+        """Stops reading the pipe, and calls the `done` callback if `finish` is in progress.
+
+        Call this or `finish` before closing the pipe.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._loop.forget(self._fd)

@@ -1,7 +1,8 @@
-"""The cgroups that hold all containers of a quota. See decision 45.
+"""Quota groups: the parent cgroups that limit the total memory and processes of each quota's containers.
 
-A group is named by its path below the runtime's cgroup parent, such as `q-shop`. It is created on first use and stays
-for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.
+See decision 45. A group is named by its path below the runtime's parent cgroup, such as `q-shop`. It is created on
+first use and stays for as long as its quota exists, because the pages of a tmpfs outlive their writers and remain
+charged to the group.
 
 Quotas do not nest, but a container that 0.1.0 started may still run in a group like `q-shop/q-shop-eu`.
 """
@@ -27,7 +28,10 @@ _MEMORY_BYTES_MAX = 1 << 60
 
 
 def check_group(group: object) -> str:
-    """Returns a valid path of a group, or "" for no group."""
+    """Validates the path of a quota's cgroup, such as `q-shop`, and returns it. "" means no quota.
+
+    Raises InvalidConfig unless every part of the path starts with `GROUP_PREFIX`.
+    """
     if group == "":
         return ""
     if not isinstance(group, str) or not all(part.startswith(GROUP_PREFIX) for part in group.split("/")):
@@ -36,15 +40,23 @@ def check_group(group: object) -> str:
 
 
 class QuotaGroups:
-    """The groups on this node, and their limits. Methods raise KernelError."""
+    """Creates, limits and removes this node's quota groups: the parent cgroups of each quota's containers.
+
+    Methods raise KernelError.
+    """
 
     def __init__(self, cgroups: CgroupBackend) -> None:
         self._cgroups = cgroups
-        #: The memory limit in bytes, or -1, by path. None until the agent connects; groups keep their limits meanwhile.
+        #: Each quota's memory limit in bytes (-1 for unlimited), by the path of its group. It is None until the agent
+        #: connects, and existing groups keep their limits until then.
         self._limits: dict[str, int] | None = None
 
     def set_limits(self, limits: dict[str, int]) -> None:
-        """Replaces the set of quotas. Groups that it omits lose their limits, and are removed once they are empty."""
+        """Replaces the memory limits of all quotas, and applies them to the quotas' existing cgroups.
+
+        `limits` maps the path of each quota's cgroup to bytes. The cgroups that it omits lose their limits, and are
+        removed once they are empty.
+        """
         self._limits = limits
         self.prune()
         for name in self._walk(""):
@@ -55,7 +67,9 @@ class QuotaGroups:
                     log(WARNING, "quota.limit_failed", group=name, error=error, retry="at the next start")
 
     def prepare(self, group: str) -> str:
-        """Creates a group with its limits, and returns the prefix for the names of cgroups in it.
+        """Creates a quota's cgroup if necessary, applies its limits, and returns the prefix for cgroup names inside it.
+
+        The prefix is a path such as "q-shop/". It is empty if `group` is empty or the node has no cgroups.
 
         Raises:
             SupervisorRefused: The group uses more memory than its quota allows.
@@ -70,7 +84,11 @@ class QuotaGroups:
         return path
 
     def helper_paths(self, group: str) -> list[str]:
-        """Returns the directories that a process joins to have its memory charged to a group."""
+        """Returns the cgroup directories that a helper process must join to have its memory charged to a quota.
+
+        The cgroup for helpers is created inside the quota's `group` if necessary. The list is empty if there is no
+        group.
+        """
         path = self.prepare(group)
         if not path:
             return []
@@ -78,11 +96,11 @@ class QuotaGroups:
         return self._cgroups.memory_paths(path + _HELPERS)
 
     def leaves(self) -> list[str]:
-        """Returns the cgroups of all containers and pooled children."""
+        """Returns the names of the cgroups of all containers and pre-forked children, including those under a quota."""
         return [name for name in self._walk("") if _is_container(name)]
 
     def prune(self) -> None:
-        """Removes the groups that have neither a quota nor a container."""
+        """Removes the cgroups of quotas that no longer exist, unless they still contain a container."""
         if self._limits is None:
             return
         found = self._walk("")
@@ -103,7 +121,7 @@ class QuotaGroups:
     def _limit(self, group: str) -> None:
         if self._limits is None:
             return
-        # Only the last part of the path counts, so that containers in a nested group stay limited.
+        # Match quotas by the last part of the path only, so that containers in a nested group from 0.1.0 stay limited.
         name = os.path.basename(group)
         limits = [limit for path, limit in self._limits.items() if os.path.basename(path) == name]
         memory_bytes = min(limits[0], _MEMORY_BYTES_MAX) if limits else -1

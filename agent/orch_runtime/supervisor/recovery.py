@@ -29,7 +29,11 @@ _MAX_SCANNED_PROCESSES = 64
 
 
 def recover(supervisor: Supervisor, execs: Execs) -> None:
-    """Adopts existing containers, applies missed exits and removes orphaned resources."""
+    """Rebuilds the supervisor's state at start-up, from the state files, the exit journal and the stored descriptors.
+
+    It adopts the existing containers, records the exits that happened while no supervisor ran, and removes leftover
+    state directories, descriptors and cgroups.
+    """
     containers_path = f"{supervisor.root}/containers"
     os.makedirs(containers_path, 0o700, exist_ok=True)
     exits = {(pid, start): (status, when) for pid, start, status, when in supervisor.journal.read()}
@@ -48,7 +52,7 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
             except Exception as error:
                 log_failure("container.adoption_failed", error, container=container_id)
     restore_attachments(supervisor)
-    # Entries read while adopting one container may concern another that was adopted earlier.
+    # The journal entries that were read while adopting one container may concern another that was adopted earlier.
     for (pid, start), (status, when) in exits.items():
         supervisor.apply_exit(pid, start, status, when)
     thaw_all(supervisor)
@@ -93,7 +97,10 @@ def _adopt(supervisor: Supervisor, container: Container, exits: dict[tuple[int, 
 
 
 def _restore_pidfd(supervisor: Supervisor, container: Container) -> int:
-    """Returns the stored pidfd of an orphaned container, or opens a new one. Returns -1 if the process is gone."""
+    """Returns a pidfd for the init process of a container that is being adopted, or -1 if the process is gone.
+
+    If the container's keeper has died, a pidfd was stored for it and is reused. Otherwise a new one is opened.
+    """
     restored = supervisor.store.restored.pop(names.PIDFD_PREFIX + container.id, None)
     if restored is not None:
         return restored[0]
@@ -108,7 +115,11 @@ def _restore_pidfd(supervisor: Supervisor, container: Container) -> int:
 
 
 def _restore_control(supervisor: Supervisor, container: Container) -> None:
-    """Restores a created container's control channel, or resends a start message that may have been lost."""
+    """Reconnects to the waiting child of a container that was created but not started, after a supervisor restart.
+
+    If the state file shows that the container has been started, the start message is sent again instead, because it may
+    have been lost.
+    """
     restored = supervisor.store.restored.pop(names.CONTROL_PREFIX + container.id, None)
     if restored is None:
         return
@@ -146,7 +157,11 @@ def _restore_log(supervisor: Supervisor, container: Container) -> LogPump | None
 
 
 def _restore_input(supervisor: Supervisor, container: Container) -> None:
-    """Restores the write end of a container's input. Unlike a pipe, a terminal master cannot be reopened."""
+    """Restores the write end of a container's stdin pipe, or its terminal's master, after a supervisor restart.
+
+    The descriptor normally comes from the keeper. If the keeper has lost it, a pipe is reopened through /proc, whereas
+    a terminal's master cannot be reopened.
+    """
     held = supervisor.store.restored.pop(names.INPUT_PREFIX + container.id, None)
     if held is None:
         held = _reopen_pipes(supervisor, container, [container.input_pipe], os.O_WRONLY) if container.input_pipe else []
@@ -160,16 +175,18 @@ def _restore_input(supervisor: Supervisor, container: Container) -> None:
 
 
 def _reopen_pipes(supervisor: Supervisor, container: Container, inodes: list[int], mode: int) -> list[int]:
-    """Reopens pipes through /proc/PID/fd of the container's processes after the keeper has died.
+    """Reopens a container's pipes, given by inode, through /proc/PID/fd of its processes after the keeper has died.
 
-    Checking PID 1 is not enough, because it may have closed or redirected its standard streams.
+    Returns the descriptors of the pipes that were found. Checking PID 1 is not enough, because it may have closed or
+    redirected its standard streams.
     """
     found: dict[int, int] = {}
     for pid in supervisor.cgroups.processes(container.cgroup)[:_MAX_SCANNED_PROCESSES]:
         for number in (0, 1, 2):
             held = -1
             try:
-                held = os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)  # the container may replace it
+                # Pin the file with O_PATH before checking it, because the container may replace the descriptor.
+                held = os.open(f"/proc/{pid}/fd/{number}", os.O_PATH | os.O_CLOEXEC)
                 status = os.fstat(held)
                 is_missing = status.st_ino in inodes and status.st_ino not in found
                 if is_missing and stat.S_ISFIFO(status.st_mode):
@@ -189,7 +206,7 @@ def _parent_pid(pid: int) -> int:
 
 
 def _zombie_status(pid: int) -> int | None:
-    """Returns the wait status of a zombie (field 52 of /proc/PID/stat), or None if the process is not one."""
+    """Returns the wait status of a zombie (field 52 of /proc/PID/stat), or None if the process is not a zombie."""
     fields = process.stat_fields(pid)
     return int(fields[49]) if len(fields) > 49 and fields[0] in (b"Z", b"X") else None
 
@@ -201,7 +218,11 @@ def _pidfd_exit_code(pidfd: int) -> int | None:
 
 
 def _watch_orphan(supervisor: Supervisor, container: Container) -> None:
-    """Watches a container whose keeper died. Its exit is not journaled, so it is read from the pidfd (Linux 6.15)."""
+    """Watches for the exit of a container whose keeper, and thus parent process, has died.
+
+    The new keeper cannot journal that exit. The exit code is read from /proc while the process is a zombie, and
+    otherwise from its pidfd, which needs Linux 6.15.
+    """
     pidfd = container.pidfd
     container.is_orphan = True
     supervisor.store.put(names.PIDFD_PREFIX + container.id, [pidfd])

@@ -1,4 +1,4 @@
-"""The server side of the supervisor protocol."""
+"""The supervisor's server, which receives clients' requests on the runtime's Unix socket."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ if TYPE_CHECKING:
     from orch_kernel.loop import Loop
     from orch_runtime.pipe_server import PipeServer
 
-    #: Returns the response, or None if it responds later. The request's descriptors are closed when it returns.
+    #: A request handler. It returns the response, or None if it responds later. The request's descriptors are closed
+    #: when the handler returns.
     Handler = Callable[[Request], dict[str, object] | None]
 
 
 class SupervisorServer(PacketServer):
-    """Passes each request to the handler of its operation."""
+    """The server on the supervisor's Unix socket, which passes each request to the handler of its operation."""
 
     max_message_bytes = names.MAX_MESSAGE_BYTES
     max_connections = 256
@@ -37,7 +38,10 @@ class SupervisorServer(PacketServer):
         self._pipes = pipes
 
     def handle(self, request: Request) -> None:
-        """Dispatches a request."""
+        """Parses a request, calls the handler of its operation, and sends the result or the error to the client.
+
+        A handler that returns None responds later. The request's descriptors are closed in any case.
+        """
         try:
             request.parse()
             handler = self._handlers.get(request.op, _unknown)
@@ -51,7 +55,10 @@ class SupervisorServer(PacketServer):
             self._pipes.close(*request.descriptors)
 
     def report(self, error: Exception) -> dict[str, object]:
-        """Describes an error. An unexpected one indicates a bug and is also logged."""
+        """Converts an exception into the ``error`` field of a response.
+
+        An unexpected exception indicates a bug, and is also logged.
+        """
         if isinstance(error, PacketError):
             error = ProtocolFailure(str(error))
         if isinstance(error, (RuntimeFailure, KernelError)):
@@ -60,11 +67,11 @@ class SupervisorServer(PacketServer):
         return {"kind": RuntimeFailure.kind, "message": f"{type(error).__name__}: {error} (see the supervisor's log)"}
 
     def on_too_many_connections(self) -> None:
-        """Logs the refusal."""
+        """Logs a warning that a client was refused because the supervisor has too many connections."""
         log(WARNING, "connection.refused", limit=self.max_connections)
 
     def on_accept_failed(self, error: OSError) -> None:
-        """Logs the failure."""
+        """Logs that accepting a client's connection failed and will be retried."""
         log_failure("connection.accept_failed", error, retry=True)
 
 

@@ -20,12 +20,16 @@ def check_has_processes(container: Container) -> None:
     if container.status == names.STATUS_EXITED:
         raise WrongState(f"container {container.id} has exited")
     if not container.cgroup:
-        # PID 0 is this process group, and the empty name is the cgroup of all containers.
+        # The container has no PID or cgroup yet. Signalling PID 0 would hit the supervisor's own process group, and the
+        # empty cgroup name refers to the parent of all containers.
         raise WrongState(f"container {container.id} has not started yet; try again")
 
 
 def send_signal(cgroups: CgroupBackend, container: Container, number: int, *, all_processes: bool) -> None:
-    """Sends a signal to a container. SIGKILL also works on a paused or frozen container."""
+    """Sends a signal to a container's init process, or to all of its processes if `all_processes` is set.
+
+    SIGKILL also works on a paused or frozen container.
+    """
     check_has_processes(container)
     if not 1 <= number < signal.NSIG:
         raise InvalidConfig("signal", f"{number} is not a signal")

@@ -10,21 +10,22 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
 
 MAX_IN_FLIGHT = 6
-#: A start that takes longer waits for something, such as a file system that hangs. It continues without its permit.
+#: How long a start may keep its permit. A start that takes longer is blocked on something, such as a hung file system.
+#: It continues without its permit, so that other containers can start.
 _PERMIT_S = 2.0
 
 
 class StartQueue:
-    """The containers that wait for a start permit, and those that hold one."""
+    """A queue that lets at most `MAX_IN_FLIGHT` containers start at the same time, by handing out start permits."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._queue: list[tuple[Container, Callable[[], None]]] = []
-        #: The containers that hold one of the MAX_IN_FLIGHT start permits, and the timers that take them away.
+        #: The containers that hold one of the MAX_IN_FLIGHT start permits, each with the timer that revokes its permit.
         self._starting: dict[Container, Timer] = {}
 
     def add(self, container: Container, create: Callable[[], None]) -> None:
-        """Calls `create` once the container has a permit, which may be at once."""
+        """Queues a container's start, and calls `create` as soon as a start permit is free, which may be at once."""
         self._queue.append((container, create))
         self._start_queued()
 
@@ -38,7 +39,7 @@ class StartQueue:
         self._starting[container] = self._loop.after(_PERMIT_S, lambda: self.release_permit(container))
 
     def release_permit(self, container: Container) -> None:
-        """Passes a container's permit, if it still has one, to the next in the queue."""
+        """Frees a container's start permit, if it still has one, so that the next queued container can start."""
         if container in self._starting:
             self._starting.pop(container).cancel()
         if self._queue:

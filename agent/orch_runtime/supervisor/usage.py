@@ -23,7 +23,7 @@ _COLUMNS = (
 
 
 def network_usage(text: str) -> list[dict[str, object]]:
-    """Parses /proc/PID/net/dev, skipping the loopback interface."""
+    """Parses the text of /proc/PID/net/dev into the traffic counters of each interface except loopback."""
     interfaces: list[dict[str, object]] = []
     for line in text.splitlines()[2:]:
         name, _, rest = line.partition(":")
@@ -38,7 +38,7 @@ def network_usage(text: str) -> list[dict[str, object]]:
 
 
 def container_usage(cgroups: CgroupBackend, container: Container) -> dict[str, object]:
-    """Returns the fields of `protocol.ContainerStats`."""
+    """Returns a container's cgroup usage and network counters, as the fields of `protocol.ContainerStats`."""
     return {
         "id": container.id,
         "started_at_unix_ms": container.started_at_unix_ms,
