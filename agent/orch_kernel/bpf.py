@@ -15,7 +15,7 @@ _PROG_LOAD, _PROG_ATTACH, _PROG_DETACH, _PROG_GET_FD_BY_ID, _PROG_QUERY = 5, 8, 
 _TYPE_CGROUP_DEVICE = 15
 _ATTACH_CGROUP_DEVICE = 6
 _ALLOW_MULTI = 2
-_MAX_PROCESSES = 64
+_MAX_PROGRAMS = 64
 
 _bpf = calls.syscall(c_int, c_void_p, c_uint)
 
@@ -43,10 +43,10 @@ def _load(program: bytes) -> int:
 
 def _attached(group_fd: int) -> list[int]:
     """Returns the IDs of the device programs that are attached directly to the cgroup."""
-    ids = create_string_buffer(b"", 4 * _MAX_PROCESSES)
-    attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, addressof(ids), _MAX_PROCESSES, 0)
+    ids = create_string_buffer(b"", 4 * _MAX_PROGRAMS)
+    attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, addressof(ids), _MAX_PROGRAMS, 0)
     _, response = _call(_PROG_QUERY, "query device rules", attributes)
-    # The kernel has replaced _MAX_PROCESSES with the number of programs.
+    # The kernel has replaced _MAX_PROGRAMS with the number of programs.
     count = struct.unpack_from("=I", response, 24)[0]
     return list(struct.unpack_from(f"={count}I", ids.raw))
 
