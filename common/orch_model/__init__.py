@@ -1,1 +1,1 @@
-"""Rules that managers, agents and clients all apply."""
+"""Rules that managers, agents and clients all apply, kept in one package so that they cannot disagree."""

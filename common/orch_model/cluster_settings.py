@@ -12,17 +12,20 @@ from orch_model.network.addressing import port_problem
 from orch_model.services.constraints import ConstraintSyntaxError, parse
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig
 
-#: In place of an ACME directory: the local CA signs for all hosts.
+#: The value of the ACME directory setting that disables ACME, so that the local CA signs for all hosts.
 ACME_OFF: Final = "off"
-#: In a manager's environment, it replaces the default directory.
+#: The environment variable of a manager that overrides the default ACME directory.
 ACME_DIRECTORY_VARIABLE: Final = "ORCH_ACME_DIRECTORY"
 EXTERNAL_ACCOUNT_ADVICE: Final = "copy the key ID and the HMAC key from your account at the CA"
-#: Sets orchd's --local-clients. A playground names its host there.
+#: The environment variable for orchd's --local-clients. A playground sets it to admit the machine that it runs on.
 LOCAL_CLIENTS_VARIABLE: Final = "ORCHD_LOCAL_CLIENTS"
 
 
 def _is_certificate_bundle(pem: bytes) -> bool:
-    """Returns whether data holds certificates and no key, because all users can read it."""
+    """Returns whether PEM data contains valid certificates and no private key.
+
+    A key is refused because all users can read the cluster's settings.
+    """
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError):
@@ -46,14 +49,20 @@ def _ingress_problems(config: IngressConfig) -> Iterator[str]:
 
 
 def cluster_problems(spec: ClusterSpec) -> Iterator[str]:
-    """Yields the problems with the cluster settings. A value of 0 selects the default."""
+    """Yields an error message for each invalid ingress or data-path setting of the cluster.
+
+    A setting of 0 selects the default, and is valid.
+    """
     yield from _ingress_problems(spec.ingress)
     if problem := port_problem(spec.network.data_path_port):
         yield problem
 
 
 def external_account_problem(key_id: str, hmac_key: str) -> str:
-    """Returns what is wrong with an external account binding, without quoting it. Both parts may be empty."""
+    """Returns why the key ID or HMAC key of an ACME external account binding is invalid, or an empty string.
+
+    The message never quotes either value. Leaving both empty is valid.
+    """
     if not key_id and not hmac_key:
         return ""
     if not re.fullmatch(r"[!-~]+", key_id):

@@ -1,4 +1,7 @@
-"""Rules for clusters whose nodes run different versions. `docs/reference/compatibility.md` has the promises."""
+"""Rules for clusters whose nodes run different versions of orch.
+
+`docs/reference/compatibility.md` lists what is guaranteed.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,9 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_proto.version import VERSION
 from orch_support.text import first_few
 
-#: The previous feature release. This version upgrades its clusters, and reads its state and backups.
+#: The previous feature release. This version can upgrade its clusters, and read its state and backups.
 PREVIOUS_RELEASE: Final = "0.2.0"
-#: The version that agents report when they connect. Increase it when their session changes.
+#: The protocol version that agents report when they connect. Increase it when the session protocol changes.
 AGENT_PROTOCOL_VERSION: Final = 5
 #: The oldest protocol version that a leader accepts, and the release that introduced it. Change them together.
 OLDEST_AGENT_PROTOCOL_VERSION: Final = 5
@@ -31,20 +34,21 @@ UPGRADE_ADVICE: Final = (
 
 
 def version_key(version: str) -> tuple[list[int], int, int]:
-    """Returns what orders versions: their leading numbers, and then a suffix such as ``rc1``."""
+    """Returns a sort key for a version of orch: its leading numbers, and then a suffix such as ``rc1``."""
     numbers, phase, count = re.findall(r"^([0-9.]*)(dev|a|b|rc|post|)([0-9]{0,9})", version)[0]
     return [int(part[:9]) for part in numbers.split(".") if part], _PHASES.index(phase), int(count or 0)
 
 
 def is_newer(version: str, than: str) -> bool:
-    """Returns whether one version comes after another."""
+    """Returns whether `version` is a later version of orch than `than`."""
     return version_key(version) > version_key(than)
 
 
 def stopped_managers(nodes: Iterable[Node], info: ClusterInfoResponse) -> list[Node]:
-    """Returns the ready nodes whose manager cannot run until it is upgraded.
+    """Returns the ready nodes whose manager process has stopped and cannot run until the node is upgraded.
 
-    A leader of a later feature release has migrated the schema, and an older manager stops when it reads that.
+    These are the unreachable managers with an older feature release than the leader's. The leader has migrated the
+    schema of the state, and an older manager stops when it reads the new schema.
     """
 
     def feature_release(node: Node) -> list[int]:
@@ -60,7 +64,7 @@ def stopped_managers(nodes: Iterable[Node], info: ClusterInfoResponse) -> list[N
 
 
 def with_versions(nodes: Sequence[Node]) -> str:
-    """Names nodes for a message, as in "node-1 (0.2.0), node-2 (0.2.0)"."""
+    """Formats node names with their versions of orch for a message: "node-1 (0.2.0), node-2 (0.2.0)"."""
     names = sorted(
         f"{node.description.hostname or node.id} ({node.description.engine.version or 'never connected'})"
         for node in nodes

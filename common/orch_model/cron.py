@@ -19,13 +19,15 @@ _SHORTHANDS: Final = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
-#: The capital excludes files such as ``localtime``, which differ between managers.
+#: The syntax of a time zone name. The leading capital excludes files such as ``localtime``, which differ between
+#: managers.
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+/-]*")
-#: A schedule whose matches the clock skips in so many years running is tied to that change, and is never due.
+#: If a daylight saving change skips every match of a schedule for this many years in a row, the schedule is taken to be
+#: never due.
 _SKIPPED_YEARS: Final = 4
-#: A time in 2039, when only a zone's lasting rules apply. It is fixed, so that all managers decide alike.
+#: A time in 2039, when only a zone's permanent rules apply. It is fixed, so that all managers decide alike.
 _LATER_MS: Final = 2**41
-#: Stands for the next due time of a schedule that has none.
+#: The next due time of a schedule that is never due.
 NEVER_MS: Final = 2**46
 
 
@@ -33,21 +35,25 @@ def due_times(schedule: ScheduleConfig, after_ms: int) -> Iterator[int]:
     """Yields the due times of a valid schedule that are later than `after_ms`, as Unix time in milliseconds."""
     start = datetime.fromtimestamp(after_ms // 1000, _zone(schedule.time_zone))
     cron = _SHORTHANDS.get(schedule.cron, schedule.cron)
-    # With "*" as its minute or hour, a job follows the clock. One with a fixed time runs once when the clock changes.
+    # A job with "*" as its minute or hour follows the wall clock through a daylight saving change. A job with a fixed
+    # time runs exactly once.
     is_interval = any(field.startswith("*") for field in cron.split()[:2])
     matches = _shown_by_the_clock(cron, start) if is_interval else CronSim(cron, start)
     for due in matches:
         due_ms = int(due.timestamp()) * 1000
-        # cronsim names a time twice if several fall into a skipped hour, and looks back within a repeated one.
+        # cronsim returns the same time twice if several matches fall into a skipped hour, and returns earlier times
+        # within a repeated hour.
         if due_ms > after_ms:
             after_ms = due_ms
             yield due_ms
 
 
 def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
-    """Yields each match twice in a repeated hour, and none in a skipped one. The first may be before `start`.
+    """Yields the times, in UTC, at which the wall clock in the time zone of `start` matches a cron expression.
 
-    cronsim's own search passes over matches where the clock does not change from one full hour to another.
+    At a daylight saving change, a match is yielded twice in a repeated hour and not at all in a skipped hour. The first
+    results may be before `start`. cronsim's own search is not used for this, because it misses matches where the clock
+    does not change from one full hour to another.
     """
     repeats: list[datetime] = []
     skipped_years: set[int] = set()
@@ -56,7 +62,7 @@ def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
         first, second = (shown.replace(tzinfo=start.tzinfo, fold=fold).astimezone(UTC) for fold in (0, 1))
         while repeats and repeats[0] < first:
             yield repeats.pop(0)
-        if first <= second:  # in a skipped hour, they are the other way round (PEP 495)
+        if first <= second:  # in a skipped hour, fold 0 is later than fold 1 (PEP 495)
             skipped_years.clear()
             yield first
         else:
@@ -68,7 +74,7 @@ def _shown_by_the_clock(cron: str, start: datetime) -> Iterator[datetime]:
 
 
 def timing_problems(cron: str, zone: str) -> Iterator[tuple[str, str]]:
-    """Yields the field and the problem of a wrong cron expression or time zone."""
+    """Yields (field name, error message) for an invalid cron expression or time zone of a schedule."""
     if reason := _invalid_cron_reason(_SHORTHANDS.get(cron, cron)):
         advice = 'write minute, hour, day, month and weekday, such as "0 3 * * *", or a shorthand such as "@daily"'
         yield "cron", f"{cron!r} is not a valid cron expression ({reason}): {advice}"
@@ -86,7 +92,7 @@ def _invalid_cron_reason(cron: str) -> str:
         return "it needs five fields"
     try:
         return "" if next(CronSim(cron, datetime.fromtimestamp(0, UTC)), None) else "it is never due"
-    except (CronSimError, AssertionError) as error:  # cronsim asserts on a step after "#"
+    except (CronSimError, AssertionError) as error:  # cronsim fails an assertion on a step after "#"
         return str(error).lower() or "bad day-of-week"
 
 

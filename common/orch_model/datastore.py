@@ -8,7 +8,8 @@ from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_support.errors import ExplainedError
 
 DEFAULT_PREFIX = "/orch/"
-#: No part starts with an underscore, as the datastore's own keys do. One prefix can therefore lie below another.
+#: The syntax of a key prefix. No component may start with an underscore, as the datastore's own keys do, so one
+#: cluster's prefix can lie below another's.
 _PREFIX = re.compile(r"(/[A-Za-z0-9][A-Za-z0-9._-]*)+/")
 _HOST = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*\.?|[0-9a-f:]*:[0-9a-f]*(\.\d{1,3})*")
 _WHAT = "cannot use the datastore"
@@ -19,7 +20,7 @@ class InvalidDatastore(ExplainedError):  # noqa: N818  # named like the errors o
 
 
 def checked_spec(spec: DatastoreSpec) -> DatastoreSpec:
-    """Returns a copy of the settings for etcd, with ports and the prefix filled in.
+    """Validates the settings for etcd, and returns a copy with the default ports and key prefix filled in.
 
     Raises:
         InvalidDatastore: an endpoint or the prefix is malformed, or the settings contradict each other.
@@ -58,7 +59,7 @@ def _checked_endpoint(text: str) -> str:
         if url.scheme in ("http", "https") and _HOST.fullmatch(host) and not has_extras:
             bracketed = f"[{host}]" if ":" in host else host
             return f"{url.scheme}://{bracketed}:{port}"
-    shown = text.rpartition("@")[2]  # without a password
+    shown = text.rpartition("@")[2]  # keeps a password out of the message
     raise InvalidDatastore(
         _WHAT,
         f"{shown!r} is not a valid endpoint",

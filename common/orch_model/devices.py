@@ -1,7 +1,8 @@
-"""GPUs and other devices of the Container Device Interface (CDI): what a task asks for, and what it gets.
+"""Parses requests for GPUs and other Container Device Interface (CDI) devices, and assigns devices to tasks.
 
-A device has a qualified name, ``vendor.com/class=name``. Several names may stand for the same hardware, so a task
-holds hardware, not names. See docs/decisions/0090-devices.md.
+A device has a qualified name, ``vendor.com/class=name``, in which ``vendor.com/class`` is its *kind*. Several names may
+refer to the same hardware, so conflicts between tasks are detected by hardware, not by name. See
+docs/decisions/0090-devices.md.
 """
 
 from __future__ import annotations
@@ -12,23 +13,23 @@ from typing import Final
 
 from orch_proto.types_pb2 import Device, DeviceRequest
 
-#: The name of all devices of a kind together.
+#: The device name that means all devices of a kind.
 ALL: Final = "all"
 # CDI specification, "Kind" and "CDI Devices".
 KIND: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,127}/[A-Za-z0-9][\w.-]{0,62}", re.ASCII)
 NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,127}", re.ASCII)
-#: The kinds that Docker's drivers stand for. A request without a kind prefers them in this order.
+#: The CDI kind for each of Docker's GPU drivers. A request without a kind prefers them in this order.
 GPU_DRIVERS: Final = {"nvidia": "nvidia.com/gpu", "amd": "amd.com/gpu"}
 _GPU_CAPABILITIES: Final = ("gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display")
 
 
 def is_gpu(kind: str) -> bool:
-    """Returns whether a kind, or the lack of one in a request, means GPUs."""
+    """Returns whether a CDI device kind means GPUs. An empty kind, as a request may have, also means GPUs."""
     return not kind or kind.endswith("/gpu")
 
 
 def is_qualified(text: str) -> bool:
-    """Returns whether a text has the form ``vendor.com/class=name``."""
+    """Returns whether a text is a qualified CDI device name, of the form ``vendor.com/class=name``."""
     kind, _, name = text.partition("=")
     return bool(KIND.fullmatch(kind) and NAME.fullmatch(name))
 
@@ -36,7 +37,9 @@ def is_qualified(text: str) -> bool:
 def parse_request(
     driver: str, count: int = 0, ids: Sequence[str] = (), capabilities: Iterable[str] = ()
 ) -> list[DeviceRequest]:
-    """Converts a device request of Docker or Compose. A `count` below 1, without `ids`, means all devices.
+    """Converts a device request from Docker or Compose into orch's `DeviceRequest` messages.
+
+    A `count` below 1, without `ids`, means all devices.
 
     Raises:
         ValueError: the request is not valid.
@@ -63,7 +66,7 @@ def parse_request(
 
 
 def request_problem(request: DeviceRequest) -> str:
-    """Returns why a request is not valid, or an empty string."""
+    """Returns why a request for devices is not valid, or an empty string."""
     if request.kind and not KIND.fullmatch(request.kind):
         return f"{request.kind!r} is not a valid kind of device: write vendor.com/class"
     if bool(request.count) == bool(request.names):
@@ -77,15 +80,22 @@ def request_problem(request: DeviceRequest) -> str:
 def claim(
     requests: Iterable[DeviceRequest], offered: Sequence[Device], taken: Iterable[Device] = ()
 ) -> tuple[list[Device], str]:
-    """Picks a task's devices on a node that has `offered` them, and whose other tasks have `taken` some.
+    """Picks free devices on one node to satisfy a task's device requests.
+
+    Args:
+        requests: the task's requests, each for a number of devices or for named devices.
+        offered: all devices of the node.
+        taken: the devices that the node's other tasks are using.
 
     Returns:
-        The devices and an empty string, or no devices and the reason.
+        The picked devices and an empty string, or an empty list and the reason why the node cannot satisfy the
+        requests.
     """
     busy = hardware_of(taken)
     picked: dict[str, Device] = {}
     assigned_hardware: set[str] = set()
-    for request in sorted(requests, key=lambda each: not each.names):  # a count must not take a named device
+    # Requests for named devices come first, so that a request for a count does not take one of those devices.
+    for request in sorted(requests, key=lambda each: not each.names):
         kind = request.kind or _gpu_kind(offered)
         devices = {each.name: each for each in offered if each.name.startswith(f"{kind}=")}
         if not devices:
@@ -93,7 +103,7 @@ def claim(
         for name in (f"{kind}={each}" for each in dict.fromkeys(request.names)):
             if name not in devices and name != f"{kind}={ALL}":
                 return [], f"no device {name}"
-            # A specification need not define "all" itself.
+            # A CDI specification need not define the name "all".
             meant = [devices[name]] if name in devices else devices.values()
             for device in meant:
                 if not busy.isdisjoint(device.hardware):
@@ -114,7 +124,7 @@ def claim(
 
 
 def hardware_of(devices: Iterable[Device]) -> set[str]:
-    """Returns the hardware that devices stand for."""
+    """Returns the identifiers of the physical hardware behind the given CDI devices."""
     return {each for device in devices for each in device.hardware}
 
 
@@ -127,7 +137,11 @@ def _gpu_kind(offered: Iterable[Device]) -> str:
 
 
 def _distinct(devices: Iterable[Device], busy: set[str]) -> list[Device]:
-    """Returns one name for each single device that is not `busy`, and adds its hardware there."""
+    """Returns the free individual devices, with only one name for each piece of hardware.
+
+    Groups of devices, and devices whose hardware is in `busy`, are skipped. The hardware of the returned devices is
+    added to `busy`.
+    """
     found = []
     for device in devices:
         if not device.is_group and busy.isdisjoint(device.hardware):

@@ -1,4 +1,4 @@
-"""The words that stand for the protocol's enum values in output, logs and metrics."""
+"""Converts protobuf enum values to the lower-case words that appear in output, logs and metrics."""
 
 from __future__ import annotations
 

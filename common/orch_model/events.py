@@ -1,4 +1,4 @@
-"""Puts events into words, and into the form that Docker's clients expect."""
+"""Filters cluster events, describes them in words, and builds the events that Docker's clients expect."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ObjectEvent
 from orch_proto.objects_pb2 import Task
 
-#: Receives an event of a node's image or volume: its action, the object's ID and Docker's attributes.
+#: A callback for an event about a node's image or volume. It takes the action, the object's ID and Docker's attributes.
 StoreEventSink = Callable[[str, str, Mapping[str, str]], object]
 
 #: The attribute of an event that holds the number of the stack's release. Events are stored with this key.
 RELEASE_ATTRIBUTE: Final = "version"
-#: The action of a volume that has switched to its standby.
+#: The event action for a volume that has failed over to its standby.
 FAILED_OVER: Final = "failed over"
-#: The action of a volume whose copy has become orphaned. Stored events have this older wording.
+#: The event action for a volume whose copy has become orphaned. Stored events have this older wording.
 COPY_ORPHANED: Final = "left behind"
 
-#: Docker's filters that select the events of one object, by the start of its name or ID.
+#: Docker's filters that select the events of one object by a prefix of its name or ID, each with orch's kind of object.
 _OBJECT_FILTERS: Final = {
     "container": "task",
     "network": "network",
@@ -39,9 +39,9 @@ EVENT_FILTERS: Final[Mapping[str, Sequence[str]]] = {
     "type": ("cluster", "node", "stack", "service", "task", *_OBJECT_FILTERS),
 }
 
-#: Signal N gives the exit code 128 + N, and Linux has 64 signals.
+#: The exit codes of a process that a signal has killed. Signal N gives 128 + N, and Linux has 64 signals.
 SIGNAL_EXIT_CODES: Final = range(129, 193)
-#: The actions that do not continue a sentence as they are.
+#: The phrase for each action that does not read well directly after the object's name.
 _PHRASES: Final = {
     "gap": "is incomplete",
     "leader": "became the leader",
@@ -81,12 +81,15 @@ _PHRASES: Final = {
         for state in "new pending preparing ready starting running orphaned waiting down disconnected unhealthy".split()  # noqa: SIM905
     },
 }
-#: The messages of tasks that add nothing to their actions.
+#: Task status messages that add nothing to the event's action.
 _PLATITUDES: Final = ("ready to start", "started", "finished")
 
 
 def passes_filters(event: ClusterEvent, wanted: Mapping[str, Collection[str]]) -> bool:
-    """Applies the filters ``type`` and ``event``, and those for one kind of object. Docker calls a task a container."""
+    """Returns whether an event passes the filters ``type`` and ``event``, and filters such as ``volume=NAME``.
+
+    `wanted` has the accepted values by filter. Docker's word ``container`` selects tasks. Other filters are ignored.
+    """
     kind = enum_word(types.ObjectKind, event.kind)
     if "type" in wanted and kind not in {_OBJECT_FILTERS.get(word, word) for word in wanted["type"]}:
         return False
@@ -101,9 +104,12 @@ def passes_filters(event: ClusterEvent, wanted: Mapping[str, Collection[str]]) -
 
 
 def describe_event(event: ClusterEvent) -> str:
-    """Returns the rest of a sentence that starts with `event.object_name`, such as "release 4 deployed by eve"."""
+    """Describes an event as the rest of a sentence that starts with `event.object_name`.
+
+    An example is "release 4 deployed by eve".
+    """
     if event.kind == types.OBJECT_KIND_SERVICE and event.action.startswith("run "):
-        return " ".join(event.reason.split())  # it names the run and its outcome
+        return " ".join(event.reason.split())  # the reason already names the job run and its outcome
     text = _what_happened(event)
     reason = added_reason(event)
     return f"{text}: {reason}" if reason else text
@@ -126,16 +132,17 @@ def _what_happened(event: ClusterEvent) -> str:
 
 
 def added_reason(event: ClusterEvent) -> str:
-    """Returns an event's reason on one line, or "" if it only repeats what happened.
+    """Returns an event's reason on one line, or "" if the reason only repeats the event's action.
 
-    This compares wording, for display only. Stored events have a task's message only as text.
+    The comparison is by wording, and is meant for display only. Stored events have a task's status message only as
+    text.
     """
     reason = " ".join(event.reason.split())
     return "" if reason in _PLATITUDES or reason in _what_happened(event) else reason
 
 
 def failure_text(task: Task) -> str:
-    """Says how a task ended, such as ``exit code 3``."""
+    """Returns a short description of how a task ended, such as ``exit code 3`` or ``out of memory``."""
     status = task.status
     exit_code = status.container.exit_code
     if status.reason == types.FAILURE_REASON_OOM:
@@ -151,7 +158,10 @@ def failure_text(task: Task) -> str:
 
 
 def event_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Returns the labels that fit into an event. An object's may take a megabyte."""
+    """Returns as many of an object's labels as fit into an event's size limit, preferring the shortest.
+
+    The limit is needed because an object's labels may take up a megabyte.
+    """
     kept = {}
     left_bytes = defaults.EVENT_LABELS_BYTES
     shortest_first = sorted((len(f"{key}={value}".encode()), key) for key, value in labels.items())
@@ -163,7 +173,11 @@ def event_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def container_event(task: Task, status: types.TaskStatus, action: str, time_unix_ms: int = 0) -> ObjectEvent:
-    """Returns an event of a task's container. It outlives the task, so it has only what names and labels that."""
+    """Builds a Docker-style event, such as ``die``, for a task's container.
+
+    The event outlives the task, so it carries only a brief copy of the task, with its IDs, names, state, image and
+    labels.
+    """
     event = ObjectEvent(kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name, team=task.team)
     event.time_unix_ns = time_unix_ms * 10**6
     event.stack = task.service_labels.get(NAMESPACE_LABEL, "") if task.stack_id else ""

@@ -1,4 +1,7 @@
-"""How a stack file spells the values of fields, for exported files and for plans. `field_keys` has their keys."""
+"""Formats the values of spec fields as a stack file writes them, for exported files and deploy plans.
+
+The module `field_keys` provides the matching keys.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ _SYNTAXES: Final = dict(_setting_syntaxes())
 
 
 def spelled(field: Any, value: Any) -> object:
-    """Returns the string, number or Boolean that a stack file has for the value of a scalar field."""
+    """Returns the value of a scalar protobuf field as a stack file writes it: a string, number or Boolean."""
     if field.full_name in _SYNTAXES:
         return _SYNTAXES[field.full_name].spell(value)
     if field.name in _COMPOSE_SPELLINGS:

@@ -1,7 +1,7 @@
-"""How orchd passes listening sockets to the gateway.
+"""The protocol with which orchd passes listening sockets to the gateway.
 
 The gateway's standard input is a SOCK_SEQPACKET socket. Each packet is a `GatewayListener` in JSON. A packet with a
-file descriptor adds the listener, and one without removes it.
+file descriptor adds the listener, and a packet without a descriptor removes it.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ WEB_UI_TLS: Final = "page-tls"
 
 @dataclass(frozen=True, slots=True)
 class GatewayListener:
-    """Specifies how the clients of a listening socket are identified."""
+    """Describes a listening socket of the gateway: what it serves, and how its clients are authenticated."""
 
-    #: By their user ID, by their certificate, or as the task that the other fields describe. The last two
-    #: serve the web UI instead of the Docker API, and its users sign in.
+    #: Docker API clients are identified by their user ID ("local"), by their certificate ("tls"), or as the task that
+    #: the other fields describe ("task"). "page" and "page-tls" serve the web UI, where people sign in.
     kind: Literal["local", "tls", "task", "page", "page-tls"]
     task_id: str = ""
     task_name: str = field(default="", compare=False)
@@ -38,12 +38,12 @@ class GatewayListener:
 
 
 def send_listener(channel: socket.socket, listener: GatewayListener, listening: socket.socket | None) -> None:
-    """Adds a listener, or removes it if `listening` is None."""
+    """Passes a listening socket to the gateway, or tells it to remove the listener if `listening` is None."""
     socket.send_fds(channel, [json.dumps(asdict(listener)).encode()], [listening.fileno()] if listening else [])
 
 
 def receive_listener(channel: socket.socket) -> tuple[GatewayListener, socket.socket | None]:
-    """Returns the arguments of the next `send_listener`.
+    """Receives the next listener from orchd, with its socket, or with None if the listener is to be removed.
 
     Raises:
         EOFError: orchd has closed the channel.

@@ -17,7 +17,7 @@ _NUMBER: Final = re.compile(r"[-+]?[0-9]+")
 
 
 def parse_offers(texts: Iterable[str]) -> list[GenericResource]:
-    """Parses what a node offers; each text is ``KIND=COUNT`` or ``KIND=NAME``.
+    """Parses the generic resources that a node offers. Each text is ``KIND=COUNT`` or ``KIND=NAME``.
 
     Raises:
         ValueError: a text has another form, an item is repeated, or a kind has a count and further values.
@@ -44,7 +44,7 @@ def parse_offers(texts: Iterable[str]) -> list[GenericResource]:
 
 
 def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
-    """Yields the problems with a task's reservations."""
+    """Yields an error message for each invalid or duplicate generic resource that a task reserves."""
     seen = set()
     for resource in reserved:
         if not _WORD.fullmatch(resource.kind):
@@ -55,7 +55,7 @@ def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
 
 
 def demands(reserved: Sequence[GenericResource]) -> tuple[tuple[str, int, frozenset[str]], ...]:
-    """Returns each reserved kind with its total count and the names that must be among them."""
+    """Sums up a task's generic resource reservations as (kind, total count, names that must be included)."""
     by_kind: dict[str, list[GenericResource]] = {}
     for resource in reserved:
         by_kind.setdefault(resource.kind, []).append(resource)
@@ -78,7 +78,7 @@ def claim(
         kind: the case-sensitive kind of resource.
         count: the number that the task reserves.
         offered: the node's resources.
-        taken: the resources that the node's tasks hold. The node may no longer offer all of them.
+        taken: the resources that the node's tasks have. The node may no longer offer all of them.
         required: the names that must be among the picked resources.
 
     Returns:
@@ -92,7 +92,7 @@ def claim(
         return None
     free.sort(key=lambda resource: resource.named not in required)
     if any(resource.named for resource in offers):
-        # Tasks may still hold a count from the time when the node offered this kind without names.
+        # Running tasks may still have a plain count from the time when the node offered this kind without names.
         unnamed_in_use = sum(resource.discrete for resource in in_use)
         return free[:count] if len(free) - unnamed_in_use >= count else None
     if _amount(offers) - _amount(in_use) < count:
@@ -103,7 +103,7 @@ def claim(
 def are_free(
     assigned: Iterable[GenericResource], offered: Sequence[GenericResource], taken: Sequence[GenericResource]
 ) -> bool:
-    """Returns whether a task can keep exactly these resources alongside those that other tasks have `taken`."""
+    """Returns whether a task can keep its `assigned` generic resources, given what other tasks have `taken`."""
     for resource in assigned:
         if resource.named:
             if resource in taken:
@@ -114,7 +114,7 @@ def are_free(
 
 
 def values_by_kind(resources: Iterable[GenericResource]) -> dict[str, str]:
-    """Returns the count, or the comma-separated names, of each kind."""
+    """Formats generic resources by kind, as either a count or a comma-separated list of names."""
     values: dict[str, list[str]] = {}
     for resource in resources:
         values.setdefault(resource.kind, []).append(resource.named or str(resource.discrete))

@@ -11,8 +11,8 @@ ID_LENGTH: Final = 25
 
 
 def new_id(rng: random.Random | None = None) -> str:
-    """Returns a random ID. Only simulations pass a generator of their own."""
-    # One number for all digits, because each draw is a system call.
+    """Returns a new random ID. Only simulations pass their own random number generator."""
+    # Draw one number for all digits, because each draw is a system call.
     number = (rng or random.SystemRandom()).randrange(len(_DIGITS) ** ID_LENGTH)
     digits = []
     for _ in range(ID_LENGTH):

@@ -1,4 +1,7 @@
-"""The runs of a job: which one is in progress, how each has ended, and the words for that."""
+"""Determines which run of a job is in progress and how each run ended, and describes runs for display.
+
+A run is one execution of a job, with all its tasks.
+"""
 
 from __future__ import annotations
 
@@ -14,29 +17,34 @@ from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import JobRun, RunOutcome, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED
 
-#: A node chooses the error of a task, and the service stores one for each run.
+#: The maximum length of a run's failure reason. The text comes from a node, and the service stores it for each run.
 _REASON_LENGTH: Final = 300
 
 
 def active_run(service: Service) -> JobRun | None:
-    """Returns the run of a scheduled job that is in progress."""
+    """Returns the run of a scheduled job that is in progress, or None."""
     return next((run for run in service.job_status.runs if run.outcome == objects.RUN_OUTCOME_RUNNING), None)
 
 
 def is_between_runs(service: Service) -> bool:
-    """Returns whether a service is a scheduled job that should have no task at present."""
+    """Returns whether a service is a scheduled job with no run in progress, and so should have no tasks."""
     return is_scheduled(service) and active_run(service) is None
 
 
 def set_result(run: JobRun, slots: Iterable[JobSlot]) -> None:
-    """Records how a run has ended, given its slots. The first task that did not complete decides."""
+    """Sets the outcome, reason, task ID and exit code of a finished job run from the states of its slots.
+
+    The run has succeeded only if all slots have completed. Otherwise the earliest slot that did not complete supplies
+    the details.
+    """
     slots = sorted(slots, key=lambda slot: slot.task.status.timestamp_unix_ms)
     failed = [slot for slot in slots if slot.state is not SlotState.COMPLETED]
     if not slots:
         run.outcome, run.reason = objects.RUN_OUTCOME_FAILED, "no node is eligible"
         return
     deciding = failed[0] if failed else slots[-1]
-    # An attempt that was stopped, or has not run yet, does not show what went wrong.
+    # An attempt that was stopped, or has not run yet, does not show what went wrong, so prefer one that ended on its
+    # own.
     ended = [attempt for attempt in deciding.attempts if _has_ended_itself(attempt)]
     task = ended[-1] if ended else deciding.attempts[-1]
     run.outcome = objects.RUN_OUTCOME_FAILED if failed else objects.RUN_OUTCOME_SUCCEEDED
@@ -53,7 +61,10 @@ def _has_ended_itself(task: Task) -> bool:
 
 
 def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
-    """Returns the known runs of a job, oldest first. Without a schedule, they are derived from its tasks."""
+    """Returns the known runs of a job, oldest first.
+
+    A scheduled job stores its runs. For any other job, the runs are derived from its tasks.
+    """
     if is_scheduled(service):
         return list(service.job_status.runs)
     runs = []
@@ -77,29 +88,32 @@ def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
 
 
 def _is_working(slots: Iterable[JobSlot]) -> bool:
-    """Returns whether a slot has yet to end or to show that it keeps failing."""
+    """Returns whether any slot of a job is still running or due to retry, and has restarted at most once.
+
+    A slot with more restarts counts as failing persistently.
+    """
     return any(slot.state in (SlotState.ACTIVE, SlotState.RETRY) and slot.task.restart_count <= 1 for slot in slots)
 
 
 def outcome_word(run: JobRun) -> str:
-    """Returns a word such as "succeeded" or "timed out"."""
+    """Returns the outcome of a job run for display, such as "succeeded" or "timed out"."""
     return enum_word(RunOutcome, run.outcome).replace("_", " ")
 
 
 def describe_run(run: JobRun) -> str:
-    """Returns a sentence such as "run 4 failed: exit code 1"."""
+    """Describes a job run in a sentence such as "run 4 failed: exit code 1"."""
     if run.number:
         verbs = {objects.RUN_OUTCOME_RUNNING: "is running", objects.RUN_OUTCOME_REPLACED: "was replaced"}
         sentence = f"run {run.number} {verbs.get(run.outcome, outcome_word(run))}"
         return f"{sentence}: {run.reason}" if run.reason else sentence
-    # Runs that never started have no number, and one record can stand for several.
+    # Runs that never started have no number, and one record can cover several of them.
     first, last = utc_minute(run.due_unix_ms), utc_minute(run.last_due_unix_ms)
     subject = f"run of {first} was" if first == last else f"runs from {first} to {last} were"
     return f"{subject} {outcome_word(run)}: {run.reason}"
 
 
 def next_run(service: Service) -> str:
-    """Returns the next due time of a scheduled job, or a word such as "queued"."""
+    """Returns when a scheduled job is next due, as text in UTC, or else a word such as "queued" or "suspended"."""
     status = service.job_status
     if status.queued_due_unix_ms:
         return "queued"
@@ -111,7 +125,7 @@ def next_run(service: Service) -> str:
 
 
 def describe_schedule(service: Service) -> str:
-    """Says when a scheduled job runs next."""
+    """Returns a phrase that says when a scheduled job runs next, such as "next run is queued" or "suspended"."""
     status = service.job_status
     if status.queued_due_unix_ms:
         return "next run is queued"
@@ -127,5 +141,5 @@ def describe_cron(service: Service) -> str:
 
 
 def utc_minute(unix_ms: int) -> str:
-    """Formats a due time, such as ``2027-03-28 01:00 UTC``."""
+    """Formats a Unix time in milliseconds to the minute, such as ``2027-03-28 01:00 UTC``."""
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_ms // 1000))

@@ -10,12 +10,15 @@ IMAGE_LABEL: Final = "com.docker.stack.image"
 SUPERSEDED_LABEL: Final = "orch.superseded-by"
 #: Marks a secret or config that was pruned or removed while tasks still used it.
 PRUNED_LABEL: Final = "orch.pruned"
-#: The value of `PRUNED_LABEL` after a deploy's prune, which leaves the object to the stack's history.
+#: The value of `PRUNED_LABEL` for an object that a deploy has pruned, and that is kept for the stack's history.
 KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 
 
 def is_obsolete(item: Secret | Config) -> bool:
-    """Returns whether the manager deletes a secret or config once nothing needs it."""
+    """Returns whether a secret or config is labelled as superseded or pruned.
+
+    The manager garbage-collects such an object once nothing needs it.
+    """
     return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))

@@ -13,7 +13,7 @@ from orch_proto import defaults
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec, StackSpec
 
 STACK_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]*")
-#: The name of a stack in its label. Unlike ``orch deploy``, Docker accepts capital letters.
+#: The syntax of a stack's name in its label. Unlike ``orch deploy``, Docker accepts capital letters.
 STACK_LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 #: The resource limits of setrlimit(2), named as in Compose files.
 ULIMITS: Final = frozenset(
@@ -39,7 +39,10 @@ ULIMITS: Final = frozenset(
 
 
 def spec_size_problems(spec: Message) -> Iterator[str]:
-    """Yields a problem if one object's specification is too large. Secret and config data have limits of their own."""
+    """Yields an error message if the spec of a single object exceeds the size limit.
+
+    The data of a secret or config is not counted, because it has its own limit.
+    """
     size_bytes = spec.ByteSize() - (len(spec.data) if isinstance(spec, SecretSpec | ConfigSpec) else 0)
     if size_bytes > defaults.SPEC_BYTES:
         yield (
@@ -49,7 +52,7 @@ def spec_size_problems(spec: Message) -> Iterator[str]:
 
 
 def stack_size_problems(spec: StackSpec) -> Iterator[str]:
-    """Yields a problem if a stack, including the data of its secrets and configs, is too large."""
+    """Yields an error message if a stack's spec, including the data of its secrets and configs, is too large."""
     size_bytes = spec.ByteSize()
     if size_bytes > defaults.STACK_BYTES:
         yield (

@@ -1,4 +1,7 @@
-"""Resumes logs after an outage: the client does so for a manager, and the manager for a node."""
+"""Resumes an interrupted log stream without repeating or losing lines.
+
+The client does this when it loses its manager, and the manager does it when it loses a node.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +24,19 @@ class LogCursor:
 
     def __init__(self, request: LogsRequest, started_ms: int) -> None:
         self._request = request
-        # Lines that --tail left out must not appear later.
+        # The earliest time for a resumed request. Lines that --tail left out must not appear later.
         self._floor_ms = max(request.options.since_unix_ms, started_ms if request.options.tail_lines >= 0 else 0)
         self._is_first = True
-        # By task and stream: the last timestamp, and the number of lines that have it.
+        # The last timestamp shown and the number of lines with that timestamp, by (task ID, stream).
         self._shown: dict[tuple[str, str], tuple[int, int]] = {}
         self._to_skip: dict[tuple[str, str], tuple[int, int]] = {}
 
     def next_request(self) -> LogsRequest:
-        """Returns the original request first, then requests that overlap with what was shown."""
+        """Returns the request with which to open or reopen the log stream.
+
+        The first call returns the original request. Later calls return a request that starts somewhat before the newest
+        line shown, and `advance` then filters out the duplicates.
+        """
         if self._is_first:
             self._is_first = False
             return self._request
@@ -42,7 +49,7 @@ class LogCursor:
         return request
 
     def advance(self, line: LogLine) -> bool:
-        """Records a line. Returns False if it was shown before."""
+        """Records a received log line. Returns True if the line is new, and False if it was already shown."""
         if not line.task_id:
             return True
         key = (line.task_id, line.stream)

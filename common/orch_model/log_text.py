@@ -1,4 +1,4 @@
-"""What it means that a log line contains a text."""
+"""Matches log lines against the search text of a logs request."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from orch_proto.node_pb2 import LogsOptions
 
 
 class LogText:
-    """The text of a search. Every line contains an empty one."""
+    """A substring search in log lines, optionally case-insensitive. An empty search text matches every line."""
 
     def __init__(self, options: LogsOptions) -> None:
         self._ignores_case = options.ignore_case
         self.wanted = self.fold(options.grep.encode())
 
     def fold(self, data: bytes) -> bytes:
-        """Returns bytes as they are compared. Their length stays the same."""
+        """Prepares bytes for comparison, by lower-casing them if the search ignores case. The length is unchanged."""
         return data.lower() if self._ignores_case else data
 
     def is_in(self, line: bytes) -> bool:
-        """Returns whether a line matches."""
+        """Returns whether a log line contains the search text."""
         return self.wanted in self.fold(line)

@@ -21,12 +21,13 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 
 _Item = TypeVar("_Item")
-#: The shortest ID prefix where short names are accepted too. A name such as "db" too often starts a random ID.
+#: The minimum length of an ID prefix where short names are accepted too. A shorter word such as "db" would too often
+#: match the start of a random ID.
 SHORTEST_PREFIX: Final = 4
 
 
 class _Rank(IntEnum):
-    """How well a reference matches, numbered as above."""
+    """How well a reference matches an object. The numbers are those in the module's docstring, and 1 is best."""
 
     FULL_ID = 1
     FULL_NAME = 2
@@ -34,7 +35,7 @@ class _Rank(IntEnum):
 
 
 class Names(NamedTuple):
-    """Everything that refers to one object."""
+    """The IDs, full names and short names by which a user can refer to one object."""
 
     ids: tuple[str, ...]
     full: tuple[str, ...] = ()
@@ -42,14 +43,18 @@ class Names(NamedTuple):
 
 
 def may_be_id(reference: str) -> bool:
-    """Returns whether a reference has the form of an ID or of a short ID."""
+    """Returns whether a reference could be an ID: it is alphanumeric, and at least as long as a short ID."""
     return reference.isalnum() and len(reference) >= SHORT_ID_LENGTH
 
 
 def best_matches(
     reference: str, items: Iterable[_Item], names_of: Callable[[_Item], Names], *, shortest_prefix: int = 1
 ) -> list[_Item]:
-    """Returns the items that match a reference best. More than one means that it is ambiguous."""
+    """Returns the items that best match a name, an ID or an ID prefix.
+
+    More than one result means that the reference is ambiguous. An ID prefix must have at least `shortest_prefix`
+    characters.
+    """
     if not reference:
         return []
     ranked: dict[_Rank, list[_Item]] = {}
@@ -75,13 +80,16 @@ def task_names(task: Task) -> Names:
 
 
 def current_tasks(reference: str, matches: Iterable[Task]) -> list[Task]:
-    """Returns one task for each slot among the matches, since old tasks share its name: the live one, or the newest."""
+    """Reduces the tasks that match a reference to one per slot: the live task, or else the newest.
+
+    This is needed because a slot's old tasks share its name. A task that the reference identifies by ID is always kept.
+    """
     by_slot: dict[object, Task] = {}
     oldest_first = sorted(matches, key=lambda task: task.meta.created_at_unix_ms)
     live_last = sorted(oldest_first, key=lambda task: task.desired_state <= TASK_STATE_RUNNING)
     for task in live_last:
         if _is_own_id(reference, task):
-            by_slot[task.id] = task  # An ID means this very task, even if its slot has a newer one.
+            by_slot[task.id] = task  # An ID means this exact task, even if its slot has a newer task.
         else:
             by_slot[is_standalone(task), task.service_name, slot_of(task)] = task
     return list(by_slot.values())
@@ -90,5 +98,5 @@ def current_tasks(reference: str, matches: Iterable[Task]) -> list[Task]:
 def _is_own_id(reference: str, task: Task) -> bool:
     if task.id.startswith(reference):
         return True
-    # All runs of a standalone container share its ID.
+    # All runs of a standalone container share its container ID, so that ID does not identify one task.
     return not is_standalone(task) and container_id(task).startswith(reference)

@@ -1,4 +1,4 @@
-"""A node's displayed status, and the rules for calls to a node."""
+"""Describes a node's status for display, and classifies the calls that managers relay to nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ READ_ONLY_CALLS: Final = frozenset(
         "usage",
     }
 )
-#: The calls that do no harm if they are repeated after an interruption.
+#: The idempotent calls, which are safe to retry after an interruption.
 REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {
     "image_resolve",
     "image_tag",
@@ -39,7 +39,7 @@ REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {
     "volume_prune",
     "volume_remove",
 }
-#: The calls whose result depends on which containers exist, so they must not overtake the removal of one.
+#: The calls whose result depends on which containers exist, so they must wait for containers that are being removed.
 CALLS_AFTER_REMOVALS: Final = frozenset({*_DISK_CALLS, "volume_list"})
 #: The calls about a container's files. A standalone container need not be running for them.
 FILE_CALLS: Final = frozenset({"changes", "copy_in", "copy_out", "export", "image_commit", "path_stat"})
@@ -49,7 +49,10 @@ NODE_ATTRIBUTES = ("node.", "engine.")
 
 
 def node_problems(node: Node) -> str:
-    """Returns why a connected node cannot start tasks. A disconnected node's last report is ignored."""
+    """Returns the reasons why a connected node cannot start tasks, separated by commas, or an empty string.
+
+    The last report of a disconnected node is ignored.
+    """
     return ", ".join(node.description.problems) if node.status.state == NodeState.NODE_STATE_READY else ""
 
 
@@ -59,7 +62,7 @@ def node_role(node: Node) -> str:
 
 
 def node_availability(node: Node) -> str:
-    """Returns ``active``, ``pause`` or ``drain``."""
+    """Returns a node's availability: ``active``, ``pause`` or ``drain``."""
     return enum_word(NodeAvailability, node.spec.availability or NODE_AVAILABILITY_ACTIVE)
 
 
@@ -69,7 +72,10 @@ def node_state(node: Node) -> str:
 
 
 def node_status(node: Node) -> str:
-    """Returns one of `NODE_STATUSES`, such as ``ready``, ``unhealthy`` or ``down``."""
+    """Returns a node's status for display: its connection state, or ``unhealthy`` if it cannot start tasks.
+
+    The result is one of `NODE_STATUSES`.
+    """
     return _UNHEALTHY if node_problems(node) else node_state(node)
 
 
@@ -89,12 +95,15 @@ def manager_addresses(nodes: Iterable[Node]) -> list[str]:
 
 
 def reconnect_spread_s(nodes: int) -> float:
-    """Returns the time over which a cluster's agents spread their attempts to connect. It is 0 in a small cluster."""
+    """Returns the jitter window, in seconds, over which a cluster's agents spread their attempts to reconnect.
+
+    The window grows with the number of nodes, and is 0 in a small cluster.
+    """
     return max(0, nodes * defaults.RECONNECT_SPREAD_MS - defaults.AGENT_BACKOFF_FIRST_MS) / 1000
 
 
 def missing_manager_reason(info: daemon_pb2.NodeInfoResponse) -> tuple[str, str]:
-    """Returns why a node whose daemon is running has no manager, and what to do."""
+    """Returns (reason, advice) for why no manager is available on a node whose daemon is running."""
     if info.state == daemon_pb2.MEMBERSHIP_STATE_LOCKED:
         return "it is locked", "run `orch cluster unlock` on this node"
     if info.state == daemon_pb2.MEMBERSHIP_STATE_ERROR:

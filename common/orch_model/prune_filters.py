@@ -15,7 +15,10 @@ def has_label(labels: Mapping[str, str], condition: str) -> bool:
 
 
 def is_selected(conditions: PruneFilter, labels: Mapping[str, str], created_at_unix_ms: int) -> bool:
-    """Returns whether an object has every required label, has no excluded label, and is old enough."""
+    """Returns whether an image or volume passes a prune filter.
+
+    It must have every required label, have no excluded label, and be older than the filter's cut-off time.
+    """
     has = partial(has_label, labels)
     if conditions.HasField("until_unix_ms") and created_at_unix_ms >= conditions.until_unix_ms:
         return False

@@ -1,8 +1,8 @@
-"""The keys and labels of stack files that have been renamed. Their old names keep working, without a warning.
+"""Maps the old names of renamed stack file keys and labels to their new names.
 
-Whatever reads keys passes them through `current_key`, so the rest of orch knows only the new names. A label is the
-user's data and stays as it was written, so that deploying an old file again changes nothing. Whatever reads a label
-finds its name with `written_label`.
+The old names keep working, without a warning. Code that reads keys passes them through `current_key`, so the rest of
+orch sees only the new names. A label is the user's data and stays as it was written, so that deploying an old file
+again changes nothing. Code that reads a label finds its name with `written_label`.
 """
 
 from __future__ import annotations
@@ -40,12 +40,15 @@ def all_names(key: str) -> list[str]:
 
 
 def written_label(label: str, labels: Container[str]) -> str:
-    """Returns the name under which `labels` have a label, or `label` itself if they have it under no name."""
+    """Returns the name, old or new, under which a label occurs in `labels`, or `label` itself if it is absent."""
     return next((name for name in all_names(label) if name in labels), label)
 
 
 def check_one_name_each(keys: Collection[str], known: Container[str]) -> None:
-    """Raises ValueError if the keys of one mapping include both names of a `known` key."""
+    """Raises ValueError if `keys` contains both the old and the new name of a renamed key.
+
+    Only renamed keys whose new name is in `known` are checked.
+    """
     for old, new in RENAMED_KEYS.items():
         if new in known and old in keys and new in keys:
             raise ValueError(f"{old} is the old name of {new}, and both are given: keep only {new}")

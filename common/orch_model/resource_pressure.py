@@ -1,4 +1,7 @@
-"""What nodes, managers and clients share about a node's resource pressure: a lack of space, inodes or memory."""
+"""Rules for disk and memory pressure that nodes, managers and clients share.
+
+A node is under pressure when it runs low on disk space, inodes or memory.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +12,30 @@ from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import Capacity
 
 RESOURCES: Final = ("space", "inodes", "memory")
-#: Gives orchd a path on a file system that never counts as disk pressure. A playground names the disk of its host.
+#: The environment variable with a path whose file system never counts towards disk pressure. A playground sets it to
+#: the disk of its host.
 IGNORED_DISK_VARIABLE: Final = "ORCHD_IGNORED_DISK"
-#: Gives orchd the free space of its loopback image, in bytes. A playground keeps its pools small.
+#: The environment variable with the free space, in bytes, that orchd keeps in its loopback image. A playground sets it
+#: to keep its pools small.
 POOL_HEADROOM_VARIABLE: Final = "ORCHD_POOL_HEADROOM"
 _FULL_PERCENT: Final = 99.5
 
 
 def used_percent(capacity: Capacity) -> float:
-    """Returns how much of a resource is in use. That is 0 for a file system without a size."""
+    """Returns the percentage of a resource that is in use, or 0 for a file system that reports no size."""
     return 100 * capacity.used / max(capacity.used + capacity.free, 1)
 
 
 def is_full_disk(capacity: Capacity) -> bool:
-    """Returns whether so little of a disk is left that writes may fail."""
+    """Returns whether a disk has so little free space, or so few free inodes, that writes may fail."""
     return capacity.resource != "memory" and used_percent(capacity) >= _FULL_PERCENT
 
 
 def hide_consumers(node: Node, may_see: Callable[[str], bool]) -> None:
-    """Removes the names of the consumers whose teams the reader may not see, in place."""
+    """Redacts, in place, the consumers in a node's disk and memory pressure reports that a reader may not see.
+
+    `may_see` takes a team's name. For the consumers of all other teams, the name and the team are cleared.
+    """
     for pressure in node.description.resource_pressures:
         for consumer in pressure.consumers:
             if not may_see(consumer.team):

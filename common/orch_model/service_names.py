@@ -1,4 +1,7 @@
-"""Which names a service may have, and how the name of a task is read. A service's name never reads as a task's."""
+"""Validates the names of services, and parses the names of tasks.
+
+A service may not have a name that could be mistaken for the name of a task.
+"""
 
 from __future__ import annotations
 
@@ -13,29 +16,32 @@ from orch_proto import defaults
 _NAME: Final = re.compile(r"[a-zA-Z0-9]([-_.a-zA-Z0-9]*[a-zA-Z0-9])?")
 #: What follows the service in a task's name: a number or a node's ID, and then perhaps the start of the task's ID.
 _SLOT_AND_ID: Final = re.compile(rf"([0-9]+|[0-9a-z]{{{ID_LENGTH}}})(?:\.([0-9a-z]{{{SHORT_ID_LENGTH},}}))?")
-#: In DNS, ``2.web`` is a task of web, and ``tasks.web`` stands for all of them.
+#: The DNS names of tasks: ``2.web`` is one task of web, and ``tasks.web`` means all of them.
 _TASKS_IN_DNS: Final = re.compile(r"(?:[0-9]+|tasks)\.(.+)", re.IGNORECASE)
 
 
 class TaskName(NamedTuple):
-    """The parts of ``SERVICE.SLOT`` or ``SERVICE.SLOT.ID``."""
+    """The parts of a task's name, which is ``SERVICE.SLOT`` or ``SERVICE.SLOT.ID``."""
 
     service: str
     #: A number, or the ID of a global task's node.
     slot: str
-    #: Empty, or at least as long as a short ID.
+    #: The start of the task's ID. It is empty, or at least as long as a short ID.
     id_prefix: str
 
 
 def splits(reference: str) -> Iterator[tuple[str, str]]:
-    """Yields each start of a reference that may be a service's name, shortest first, with the text after its dot."""
+    """Yields each way to split a reference at a dot into (possible service name, rest), shortest name first.
+
+    There can be several, because a service's name may itself contain dots.
+    """
     for end, character in enumerate(reference[: defaults.SERVICE_NAME_LENGTH + 1]):
         if character == "." and end:
             yield reference[:end], reference[end + 1 :]
 
 
 def parse_task_name(name: str) -> TaskName | None:
-    """Returns the parts of a name that has the form of a task's, or None."""
+    """Parses a task name of the form ``SERVICE.SLOT[.ID]``. Returns None if the name has another form."""
     for service, rest in splits(name):
         if found := _SLOT_AND_ID.fullmatch(rest):
             return TaskName(service, found[1], found[2] or "")
@@ -43,11 +49,11 @@ def parse_task_name(name: str) -> TaskName | None:
 
 
 def service_name_problem(name: str, stack: str) -> tuple[str, str] | None:
-    """Returns why a service cannot have a name and what to do about it, or None.
+    """Returns (reason, advice) if a name is not valid for a service, or None if it is valid.
 
     Args:
         name: the full name, such as ``shop_web.api``.
-        stack: the service's stack, in which it also has a short name. Empty if it has none.
+        stack: the service's stack, in which it also has a short name. Empty if it has no stack.
     """
     short = name.removeprefix(f"{stack}_") if stack else name
     if len(name) > defaults.SERVICE_NAME_LENGTH:

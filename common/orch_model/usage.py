@@ -1,4 +1,7 @@
-"""The encoding of `UsageSeries`. Its columns are bytes, so that a manager relays them without visiting each value."""
+"""Encodes and decodes the columns of a `UsageSeries`, the time series of resource usage and requests.
+
+Each column is packed into bytes, so that a manager can relay it without processing each value.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +23,16 @@ REQUEST_COLUMNS: Final = 2 + len(RESPONSE_BOUNDS_MS)
 
 
 def pack(values: Iterable[float]) -> bytes:
-    """Encodes a column."""
+    """Packs the values of a usage time series column into little-endian 32-bit floats."""
     listed = list(values)
     return struct.pack(f"<{len(listed)}f", *listed)
 
 
 def unpack(data: bytes) -> array[float]:
-    """Decodes a column.
+    """Unpacks a usage time series column from little-endian 32-bit floats.
 
     Raises:
-        ValueError: it is truncated, or has a value that is negative, absurdly large or not a number.
+        ValueError: the data is truncated, or has a value that is negative, absurdly large or not a number.
     """
     values = struct.unpack_from(f"<{len(data) // VALUE_BYTES}f", data)
     is_plausible = sum(values) < 1e21 and min(values, default=0) >= 0  # A NaN makes the sum fail its comparison.
@@ -39,10 +42,12 @@ def unpack(data: bytes) -> array[float]:
 
 
 def request_columns(series: UsageSeries) -> list[array[float]]:
-    """Decodes the requests, the errors, and the responses in each bucket.
+    """Decodes the request columns of a usage series: requests, errors, and one per response time bucket.
+
+    An empty column is read as all zeros.
 
     Raises:
-        ValueError: a column is missing or not valid, or their lengths differ.
+        ValueError: a column is missing or not valid, or the lengths of the columns differ.
     """
     zeros = bytes(len(series.requests))
     packed = [data or zeros for data in (series.requests, series.errors, *series.responses)]

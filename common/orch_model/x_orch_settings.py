@@ -1,11 +1,12 @@
-"""The settings that orch adds to Docker's services, one row each.
+"""The table of the service settings that orch adds to Docker's, such as ``routes`` and ``autoscale``.
 
 Users give a setting as a key below ``x-orch``, or as a flag of ``orch service create`` and ``update``. Docker's clients
-drop ``x-orch``, so the service label ``orch.KEY`` is equivalent to the key. All three follow from the row, and so do
-exports, plans and the reference. CONTRIBUTING.md shows how to add one.
+drop ``x-orch``, so the service label ``orch.KEY`` is equivalent to the key. The key, the flag and the label are all
+derived from the setting's row, and so are exports, deploy plans and the reference. CONTRIBUTING.md shows how to add a
+setting.
 
-Clients and the gateway turn all three into the same field before they send a spec. The managers check only that field,
-so no spelling gets around admission.
+Clients and the gateway turn all three forms into the same field before they send a spec. The managers check only that
+field, so no form can bypass admission.
 """
 
 from __future__ import annotations
@@ -45,18 +46,20 @@ _LABEL_PREFIX: Final = "orch."
 
 
 class OwnParser(NamedTuple):
-    """Takes the place of a `Syntax` for a setting that refers to other things, such as ports or secrets.
+    """Marks a setting that needs custom parsing instead of a `Syntax`, because it refers to ports or secrets.
 
-    The Compose loader and the command line have their own code for its key and its flags.
+    The Compose loader and the command line have their own code for its key and its flags. This class supplies the
+    parser for its label.
     """
 
     metavar: str
-    #: Takes the value of the field and the text of a label, and edits the value. Raises ValueError.
+    #: Takes the field's current value and the text of a label, and edits the value in place. Raises ValueError if the
+    #: text is not valid.
     replace: Callable[[Any, str], None]
 
 
 class Setting(NamedTuple):
-    """A row of `SETTINGS`."""
+    """The definition of one ``x-orch`` service setting: its key, protobuf field, syntax, help text and flags."""
 
     #: The key below ``x-orch``.
     name: str
@@ -69,39 +72,46 @@ class Setting(NamedTuple):
 
     @property
     def label(self) -> str:
-        """The service label that is equivalent to the key."""
+        """The service label, ``orch.KEY``, that is equivalent to this setting's ``x-orch`` key."""
         return _LABEL_PREFIX + self.name
 
     def label_in(self, labels: Container[str]) -> str:
-        """Returns the name of its label among a service's labels, which may be the old name of a renamed setting."""
+        """Returns the name under which this setting's label occurs in `labels`, or its current name if it is absent.
+
+        A renamed setting may still be written under its old name.
+        """
         return written_label(self.label, labels)
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """The flags of ``orch service create``."""
+        """The flags of ``orch service create`` for this setting, by default ``--KEY`` with hyphens."""
         return self.other_flags or (f"--{self.name.replace('_', '-')}",)
 
     def locate(self, spec: ServiceSpec) -> tuple[Any, str]:
-        """Returns the message that has the field, and the field's name."""
+        """Returns (message, field name) for this setting's field within a service's spec."""
         *parents, name = self.field.split(".")
         return reduce(getattr, parents, spec), name
 
     def value(self, spec: ServiceSpec) -> Any:
-        """Returns the value of the field."""
+        """Returns the value of this setting's field in a service's spec."""
         parent, name = self.locate(spec)
         return getattr(parent, name)
 
     def missing_mode(self, spec: ServiceSpec) -> str:
-        """Returns the mode that the field belongs to, if the service has another. Setting it would switch the mode."""
+        """Returns the service mode that this setting requires if the service has a different mode, or else "".
+
+        For example, ``max_concurrent`` requires "replicated-job". Setting its field would otherwise switch the
+        service's mode.
+        """
         path = self.field.split(".")
         if path[0] == "mode" and path[1] != spec.mode.WhichOneof("mode"):
             return path[1].replace("_", "-")
         return ""
 
     def store(self, spec: ServiceSpec, value: object) -> None:
-        """Sets the field to a value from its `Syntax`. None clears it."""
+        """Writes a parsed value into this setting's field of a service's spec. None clears the field."""
         parent, name = self.locate(spec)
-        # Any write creates the enclosing messages, so one that changes nothing would still make the spec differ.
+        # Any write creates the enclosing messages, so even a write that changes nothing would make the spec differ.
         if parent.DESCRIPTOR.fields_by_name[name].has_presence:
             stays_unset = value is None and not parent.HasField(name)
         else:
@@ -116,7 +126,11 @@ class Setting(NamedTuple):
             setattr(parent, name, value)
 
     def set_from_text(self, spec: ServiceSpec, text: str) -> None:
-        """Applies a label or flag. An empty text removes the setting. Raises ValueError if the text is not valid."""
+        """Parses the text of a label or flag, and applies it to this setting in a spec. Empty text removes the setting.
+
+        Raises:
+            ValueError: the text is not valid, or the service has the wrong mode.
+        """
         if isinstance(self.syntax, OwnParser):
             self.syntax.replace(self.value(spec), text)
         elif not text:
@@ -256,7 +270,7 @@ _ROWS: Final = (
     Setting(
         "userns",
         "task.container.namespaces.user",
-        Switch(on="private", off="host"),  # an export has these words, under the key userns_mode
+        Switch(on="private", off="host"),  # an exported file has these words, under the key userns_mode
         "true makes the task's root unprivileged on the node, like the service's key `userns`",
     ),
     Setting(
@@ -290,16 +304,20 @@ _ROWS: Final = (
         "how long a node may be unreachable before its tasks are replaced",
     ),
 )
-#: The rows by name.
+#: The settings by name.
 SETTINGS: Final = {row.name: row for row in _ROWS}
-#: The current names of their labels.
+#: The current names of the settings' labels.
 SETTING_LABELS: Final = frozenset(row.label for row in _ROWS)
 
 
 def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
-    """Yields a warning for each label that is meant as a setting, but is misplaced, misspelt or stale."""
+    """Yields a warning for each label of a service that looks like an orch setting but has no effect.
+
+    Such a label is on the container instead of the service, is misspelt, or no longer matches the service's routes.
+    """
     on_service = set(spec.annotations.labels)
-    on_container = set(spec.task.container.labels) - {ROLE_LABEL, *all_names(TEAM_LABEL)}  # these two also work there
+    # The labels for the Docker socket's role and team also work on a container.
+    on_container = set(spec.task.container.labels) - {ROLE_LABEL, *all_names(TEAM_LABEL)}
     routes_label = SETTINGS["routes"].label
     for host in hosts_with_other_access_rules(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
         advice = "set the route again, or correct the label"

@@ -1,7 +1,8 @@
-"""The kinds of value that a row of `orch_model.x_orch_settings` can have.
+"""Parsers and formatters for the values of ``x-orch`` settings, such as durations, switches and groups.
 
-A value is written in two ways: as YAML in a stack file, and on one line in a label or flag. A `Syntax` reads both, and
-spells a stored value for an exported file or a plan.
+A value is written in two ways: as YAML in a stack file, and on one line in a label or flag. A `Syntax` parses both, and
+formats a stored value for an exported file or a deploy plan. `orch_model.x_orch_settings` assigns a syntax to each
+setting.
 """
 
 from __future__ import annotations
@@ -18,61 +19,73 @@ from orch_model.renamed_keys import check_one_name_each, current_key
 from orch_support.text import parse_boolean
 from orch_support.units import format_duration_ms, format_share, parse_duration_ms, parse_share
 
-#: The Booleans of stack files, in lower case.
+#: The words for true and false in stack files, in lower case.
 TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
 FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})
 _BEFORE_A_KEY: Final = re.compile(r"[\s,](?=[\w.-]+=)")
 
 
 class YamlMapping(Protocol):
-    """A mapping in a stack file. A getter reports a wrong value with its file and line, and then returns None."""
+    """The interface through which a `Syntax` reads typed values from a YAML mapping in a stack file.
+
+    A getter does not raise for an invalid value. It reports the error with its file and line, and returns None.
+    """
 
     def has(self, key: str) -> bool:
         """Returns whether a key has a value."""
 
     def view(self, key: str) -> YamlMapping:
-        """Returns a nested mapping. It is empty if the value is not one."""
+        """Returns the nested mapping at a key, or an empty mapping if the value is not a mapping."""
 
     def parsed(self, key: str, parse: Callable[[str], Any]) -> Any:
-        """Returns what `parse` makes of a string."""
+        """Returns the result of applying `parse` to the string at a key, or None if it is absent or invalid."""
 
     def each_parsed(self, key: str, parse: Callable[[str], Any]) -> list[Any]:
-        """Returns what `parse` makes of each item of a list, or of a single value."""
+        """Applies `parse` to each item of the list at a key, and returns the results.
+
+        A single value counts as a list.
+        """
 
     def choice(self, key: str, words: tuple[str, ...]) -> str | None:
-        """Returns one of `words`."""
+        """Returns the value at a key, which must be one of `words`, or None if it is absent or invalid."""
 
     def integer(self, key: str, minimum: int, maximum: int = ...) -> int | None:
-        """Returns an integer."""
+        """Returns the integer at a key, or None if it is absent or outside the range from `minimum` to `maximum`."""
 
     def boolean(self, key: str) -> bool | None:
-        """Returns a Boolean."""
+        """Returns the Boolean at a key, or None if it is absent or invalid."""
 
     def duration_ms(self, key: str, *, hint: str) -> int | None:
-        """Returns a duration."""
+        """Returns the duration at a key in milliseconds, or None if it is absent or invalid."""
 
 
 class Syntax(ABC):
-    """Converts between what users write and the value of a field. None stands for a field that is not set."""
+    """The base class of the converters between what users write for a setting and the value of its field.
+
+    A value of None means that the field is not set.
+    """
 
     #: The one-line form, for help texts.
     metavar: str
 
     @abstractmethod
     def parse(self, text: str) -> Any:
-        """Returns the value of a label or flag. Raises ValueError if the text is not valid."""
+        """Parses the text of a label or flag into the field's value. Raises ValueError if the text is not valid."""
 
     def read(self, mapping: YamlMapping, key: str) -> Any:
-        """Returns the value of a key in a stack file."""
+        """Reads the value at a key of a stack file's mapping, and converts it into the field's value."""
         return mapping.parsed(key, self.parse)
 
     def spell(self, value: Any) -> object:
-        """Returns a value as a stack file has it."""
+        """Formats a field's value as it is written in a stack file."""
         return value
 
 
 class Text(Syntax):
-    """A value that is the same string in a file and on one line."""
+    """The syntax of a setting that is written as the same string in a stack file and in a label or flag.
+
+    The functions `parse` and `spell` convert between that string and the field's value.
+    """
 
     def __init__(self, metavar: str, parse: Callable[[str], Any] = str, spell: Callable[[Any], object] = str) -> None:
         self.metavar = metavar
@@ -80,11 +93,11 @@ class Text(Syntax):
         self._spell = spell
 
     def parse(self, text: str) -> Any:
-        """Returns the value of a text."""
+        """Converts a setting's text into the field's value, with the function given to the constructor."""
         return self._parse(text)
 
     def spell(self, value: Any) -> object:
-        """Returns the text for a value."""
+        """Formats a field's value as text, with the function given to the constructor."""
         return self._spell(value)
 
 
@@ -116,18 +129,18 @@ class _Count(Syntax):
         return mapping.integer(key, 1)
 
 
-#: In milliseconds.
+#: A duration, stored in milliseconds.
 DURATION: Final = _Duration()
-#: For a duration that turns a feature on.
+#: A duration that turns a feature on, where 0 turns it off.
 DURATION_OR_ZERO: Final = _Duration("0 turns it off")
-#: For a 64-bit field in which 0 means that it is not set.
+#: A count, for a 64-bit field in which 0 means that it is not set.
 COUNT: Final = _Count()
 #: A percentage, stored as a number from 0 to 1.
 SHARE: Final = Text("PERCENT", parse_share, format_share)
 
 
 class Switch(Syntax):
-    """True or false, stored as one of two values."""
+    """The syntax of a setting that is written as true or false, and stored as the value `on` or `off`."""
 
     metavar = "true|false"
 
@@ -135,16 +148,16 @@ class Switch(Syntax):
         self._values = {True: on, False: off, None: None}
 
     def parse(self, text: str) -> object:
-        """Accepts the Booleans of Docker's flags."""
+        """Parses a Boolean as Docker's flags write it, and returns the value to store for true or false."""
         return self._values[parse_boolean(text)]
 
     def read(self, mapping: YamlMapping, key: str) -> object:
-        """Accepts the Booleans of stack files."""
+        """Reads a Boolean from a stack file, and returns the value to store for true or false, or None if unset."""
         return self._values[mapping.boolean(key)]
 
 
 class Choice(Syntax):
-    """One of a few words, each with the value that is stored for it."""
+    """The syntax of a setting that is one of a few keywords, each of which maps to a stored value."""
 
     def __init__(self, **values: object) -> None:
         self.metavar = "|".join(values)
@@ -152,23 +165,26 @@ class Choice(Syntax):
         self._words = {value: word for word, value in values.items()}
 
     def parse(self, text: str) -> object:
-        """Returns the value of a word."""
+        """Returns the stored value for a keyword. Raises ValueError if the keyword is not one of the choices."""
         if text not in self._values:
             raise ValueError(f"expected one of {', '.join(self._values)}")
         return self._values[text]
 
     def read(self, mapping: YamlMapping, key: str) -> object:
-        """Returns the value of the word at a key."""
+        """Reads the keyword at a key of a stack file, and returns its stored value, or None if absent or invalid."""
         word = mapping.choice(key, tuple(self._values))
         return None if word is None else self._values[word]
 
     def spell(self, value: object) -> object:
-        """Returns the word for a value."""
+        """Returns the keyword for a stored value, or the value itself if no keyword has it."""
         return self._words.get(value, value)
 
 
 class Part(NamedTuple):
-    """A key of a `Group`, and the field of its message. Both have dots if they are nested."""
+    """One key of a `Group` setting, such as ``max`` in ``autoscale``, with its protobuf field and syntax.
+
+    The name and the field are dotted paths if they are nested.
+    """
 
     name: str
     field: str
@@ -176,7 +192,7 @@ class Part(NamedTuple):
     help: str
 
     def read(self, mapping: YamlMapping) -> Any:
-        """Returns its value in the group's mapping."""
+        """Reads this key's value from the group's mapping in a stack file, following a dotted name into nested maps."""
         *parents, key = self.name.split(".")
         for parent in parents:
             mapping = mapping.view(parent)
@@ -184,10 +200,12 @@ class Part(NamedTuple):
 
 
 class Group(Syntax):
-    """Several keys that make one message: a mapping in a file, and ``KEY=VALUE,KEY=VALUE`` on one line.
+    """The syntax of a setting with several keys, such as ``autoscale``, which is stored as one protobuf message.
+
+    It is written as a mapping in a stack file, and as ``KEY=VALUE,KEY=VALUE`` in a label or flag.
 
     Args:
-        metavar: the one-line form.
+        metavar: the one-line form, for help texts.
         defaults: the message for an empty mapping.
         parts: the keys.
         main: the key that a value without a key belongs to.
@@ -202,7 +220,7 @@ class Group(Syntax):
         self._main = main
 
     def parse(self, text: str) -> Message | None:
-        """Returns the message, or None for ``0`` and ``off``."""
+        """Parses ``KEY=VALUE,KEY=VALUE`` into the setting's message. Returns None for ``0`` and ``off``."""
         if text in ("0", "off"):
             return None
         if self.main_is_phrase:
@@ -215,7 +233,10 @@ class Group(Syntax):
         return self._message({name: self.parts[name].syntax.parse(value) for name, value in texts.items()})
 
     def read(self, mapping: YamlMapping, key: str) -> Message | None:
-        """Returns the message, without the parts that are reported as wrong."""
+        """Reads the setting's message from a stack file, or returns None if the key is absent.
+
+        Invalid parts are reported through `mapping`, and left out of the message.
+        """
         if not mapping.has(key):
             return None
         inner = mapping.view(key)
@@ -240,7 +261,7 @@ def split_words(text: str) -> list[str]:
 
 
 def keyed_values(words: Iterable[str], main: str, keys: Collection[str]) -> Iterator[tuple[str, str]]:
-    """Yields the key and value of each ``KEY=VALUE``. A bare value belongs to `main`.
+    """Yields (key, value) for each ``KEY=VALUE`` word. A word without ``=`` is a value for the key `main`.
 
     A renamed key may have its old name, and is yielded as it was written.
 

@@ -1,11 +1,16 @@
-"""How certificates encode roles. The gateway uses this module to avoid loading the cryptography library."""
+"""The names with which a certificate states its holder's role and team.
+
+They are kept apart from the certificate code, so that the gateway can use them without loading the cryptography
+library.
+"""
 
 from __future__ import annotations
 
 from enum import StrEnum
 from typing import Final
 
-#: The prefix of the subject alternative name that holds a user's team. Issued certificates have this spelling.
+#: The prefix of the URI subject alternative name that holds a user's team. It says "stack-prefix" because certificates
+#: that have already been issued use this spelling.
 TEAM_URI: Final = "orch://stack-prefix/"
 
 

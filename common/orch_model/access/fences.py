@@ -1,4 +1,8 @@
-"""Finds what lets a container get around the fence of a lease. See decision 108."""
+"""Detects container settings that could bypass the fencing of a volume with automatic failover.
+
+When a node's lease expires, a fence in the kernel blocks the traffic of the containers that mount the volume, to
+prevent split brain. See decision 108.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,8 @@ from typing import Final
 from orch_model.access.privileges import BIND, CAPABILITY, HOST_NETWORK, PRIVILEGED, all_privileges
 from orch_proto.specs_pb2 import ContainerSpec
 
-#: With these, a process can remove the fence, or send from another network namespace.
+#: The privileges with which a process can remove the fence or send from another network namespace, each with its
+#: description for messages.
 _LIFTS_FENCE: Final = {
     PRIVILEGED: "is privileged",
     HOST_NETWORK: "uses the host's network",
@@ -17,11 +22,15 @@ _LIFTS_FENCE: Final = {
 
 
 def fence_bypass(container: ContainerSpec, *, mounts_volume: bool = True) -> str:
-    """Returns how a container could answer without a lease, as in "is privileged", or an empty string.
+    """Returns how a container could bypass failover fencing and keep serving after its node's lease expires.
 
     Args:
-        container: it mounts a volume with `failover`, or shares its network with one that does.
-        mounts_volume: whether it is the former.
+        container: a container that mounts a volume with `failover`, or shares the network namespace of such a
+            container.
+        mounts_volume: whether the container mounts the volume itself, rather than only sharing the network.
+
+    Returns:
+        A phrase such as "is privileged", or an empty string if the container cannot bypass the fence.
     """
     if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
         return "has a privileged hook"

@@ -1,4 +1,7 @@
-"""Which image names a team may assign. Managers and nodes apply the same rule."""
+"""The rule for which names a team may give to the images that it builds or tags.
+
+Managers and nodes apply the same rule.
+"""
 
 from __future__ import annotations
 
@@ -33,20 +36,20 @@ def tagged_name(reference: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ImageScope:
-    """The image names that a caller may assign.
+    """The image names that a caller may assign, for example by building or tagging an image.
 
-    A team has names of the form `STACK_NAME`, which is also the default for images built from a stack file.
-    Matching on the team's name alone is unsafe: `red` would cover `red-cache` and `red.example/web`, which other
-    users expect to pull from a registry.
+    A team may assign names of the form `STACK_NAME`, where `STACK` starts with the team's name. That is also the
+    default name of an image built from a stack file. Matching on the team's name alone would be unsafe: `red` would
+    cover `red-cache` and `red.example/web`, which other users expect to pull from a registry.
     """
 
     #: The caller's team. Empty for an administrator.
     team: str = ""
-    #: See `Team.reserved_images`.
+    #: Repository names that look like the team's but stay with the administrators. See `Team.reserved_images`.
     reserved: tuple[str, ...] = ()
 
     def refusal(self, reference: str) -> tuple[str, str, str] | None:
-        """Returns what failed, why, and what to do if the caller may not assign a name; None if they may."""
+        """Returns None if the caller may give an image this name, or else (what failed, why, what to do)."""
         what = f"cannot name an image {reference}"
         name = repository_of(reference)
         if is_reserved(name, self.reserved):
@@ -67,7 +70,7 @@ UNLIMITED = ImageScope()
 
 
 def image_owner(teams: TeamsByName, reference: str) -> str:
-    """Returns who may assign the name of an image."""
+    """Returns the name of the team that may assign an image name, or `ADMINISTRATORS` ("") if no team may."""
     name = repository_of(reference)
     team = team_with_name(teams, name)
     if team is None or ImageScope(team.name, tuple(team.reserved_images)).refusal(name):

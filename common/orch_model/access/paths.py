@@ -1,6 +1,6 @@
-"""The settings of a task that become paths or mount options on a node (decision 44).
+"""Validates the settings of a task that become paths or mount options on a node (decision 44).
 
-Admission applies these rules to a sample task, and the node applies them again to the real one.
+Admission applies these rules to a sample task, and the node applies them again to the real task.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, Mount
 from orch_support.text import is_decimal
 from orch_support.units import MAX_UINT32
 
-#: chown(2) takes the next number to mean "unchanged".
+#: The highest valid user or group ID. chown(2) takes the next number to mean "unchanged".
 _HIGHEST_ID: Final = MAX_UINT32 - 1
 _PERMISSION_BITS: Final = 0o7777
-#: The parts of /dev that hold, or lead to, files of other programs.
+#: The parts of /dev that contain, or link to, files of other processes rather than devices.
 _NOT_DEVICES: Final = ("/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr")  # noqa: S108
 _TASK_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
@@ -36,7 +36,10 @@ def is_task_id(text: str) -> bool:
 
 
 def path_problems(task: Task, node: NodeFacts) -> Iterator[str]:
-    """Yields a problem for each path, name or mount option that is not safe, after filling in its placeholders."""
+    """Yields an error message for each unsafe or invalid path, name or mount option of a task.
+
+    Template placeholders such as `{{.Task.Slot}}` are filled in first, from `task` and `node`.
+    """
     container = task.spec.container
     filled = partial(expand, task=task, node=node)
     for mount in container.mounts:
@@ -84,9 +87,10 @@ def _mount_problems(mount: Mount, filled: Callable[[str], str]) -> Iterator[str]
 
 
 def _source_problems(mount: Mount, source: str) -> Iterator[str]:
-    """Checks a mount's source once its placeholders are filled in.
+    """Yields an error message for each problem with a mount's source after its placeholders are filled in.
 
-    Access is decided by the text before the first placeholder, which ".." or "{{-" could undo.
+    Permissions are checked against the text before the first placeholder. The filled-in source must therefore stay
+    within that prefix, which ".." or the whitespace trimming of "{{-" could otherwise escape.
     """
     if mount.type == MOUNT_TYPE_BIND:
         if not source.startswith("/"):

@@ -1,4 +1,7 @@
-"""Which privileges, settings, hosts and ports a team may use. Managers and nodes apply the same rules."""
+"""Checks which privileges, settings, host names and ports a team may use.
+
+Managers and nodes apply the same rules.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +14,25 @@ from orch_model.access.privileges import BIND, BIND_READ_ONLY, DOCKER_API, all_p
 from orch_model.ingress.rules import domain_covers
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec, Team
 
-#: Every team has these.
+#: The privileges that every team has.
 BASIC_PRIVILEGES: Final = (f"{DOCKER_API}read",)
 
 
 def allows_privilege(team: Team, privilege: str) -> bool:
-    """Returns whether a team may use a privilege in normal form."""
+    """Returns whether a team may use a privilege. A path in the privilege must already be normalised."""
     return is_covered(privilege, (*team.privileges, *BASIC_PRIVILEGES))
 
 
 def forbidden_settings(task: TaskSpec) -> Iterator[str]:
-    """Yields the settings that no team may use, because `confinement` forbids them and no privilege allows them."""
+    """Yields a description of each setting of a task that no team may use, whatever its privileges.
+
+    These are the settings that the module `confinement` forbids and that no privilege can allow.
+    """
 
     def needs_privilege(name: str, value: Any) -> bool:
         return bool(all_privileges(ContainerSpec(**{name: value})))
 
-    # What needs a privilege is checked by `allows_privilege`. Take it out of a copy, and check what is left.
+    # Settings that need a privilege are checked by `allows_privilege`. Remove them from a copy, and check the rest.
     copied = copy.deepcopy(task)
     container = task.container
     rest = copied.container
@@ -45,12 +51,12 @@ def forbidden_settings(task: TaskSpec) -> Iterator[str]:
 
 
 def allows_host(team: Team, host: str) -> bool:
-    """Returns whether a team may route a host."""
+    """Returns whether a team may create routes for a host name, because one of its domains covers the name."""
     return any(domain_covers(domain, host) for domain in team.domains)
 
 
 def format_ports(team: Team) -> str:
-    """Returns a team's ports as in ``443,8000-8099``."""
+    """Returns a team's port ranges as text, such as ``443,8000-8099``."""
     return ",".join(str(item.first) if item.first == item.last else f"{item.first}-{item.last}" for item in team.ports)
 
 
@@ -60,5 +66,5 @@ def lists_port(team: Team, port: int) -> bool:
 
 
 def directories_of(team: Team) -> list[tuple[str, bool]]:
-    """Returns the paths that a team may mount, each with whether it may write there."""
+    """Returns (path, is writable) for each host path that a team may bind-mount."""
     return [(path, kind == BIND) for kind, path in map(split_path, team.privileges) if kind in (BIND, BIND_READ_ONLY)]

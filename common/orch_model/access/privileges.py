@@ -1,7 +1,9 @@
-"""The privileges that a task needs from its node. Its team's permissions and `orchd --deny` can withhold them.
+"""Works out which privileges a task needs on its node, and matches privileges against rules.
 
-Requests and rules use the same words, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``,
-``device:/dev/fuse``, ``bind:/srv`` and ``bind-ro:/proc``.
+A privilege is access to the node that a container does not have by default. A team's permissions list the privileges
+that its tasks may use, and `orchd --deny` lists those that a node refuses. Privileges and these rules are written the
+same way, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``, ``device:/dev/fuse``, ``bind:/srv`` and
+``bind-ro:/proc``.
 """
 
 from __future__ import annotations
@@ -28,14 +30,14 @@ APPARMOR_PROFILE: Final = "orch-default"
 HOST_USERNS: Final = "host-userns"
 DEVICE_RULES: Final = "device-rules"
 GPUS: Final = "gpus"
-#: The devices of one CDI kind other than GPUs.
+#: The prefix of the privilege for the devices of one Container Device Interface (CDI) kind other than GPUs.
 CDI: Final = "cdi:"
 CAPABILITY: Final = "cap:"
 DEVICE: Final = "device:"
 BIND: Final = "bind:"
 BIND_READ_ONLY: Final = "bind-ro:"
 DOCKER_API: Final = "docker-api:"
-#: No team can have it.
+#: The privilege for a Docker socket with the admin role. No team can have it.
 ADMIN_SOCKET: Final = f"{DOCKER_API}admin"
 NETWORK_VOLUMES: Final = "network-volumes"
 #: The privilege for each host namespace, by its field in NamespaceModes.
@@ -53,7 +55,7 @@ _DANGEROUS_CAPABILITIES: Final = frozenset(
         "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
     ]
 )  # fmt: skip
-#: On the host's network, these capabilities read or divert the node's traffic, such as the tokens of the web UI.
+#: The capabilities that, on the host's network, can read or divert the node's traffic, such as web UI tokens.
 HOST_TRAFFIC: Final = frozenset({f"{CAPABILITY}NET_ADMIN", f"{CAPABILITY}NET_RAW"})
 #: The network features (see `orch_model.network.features`) that are also privileges.
 _NETWORK_PRIVILEGES: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
@@ -83,7 +85,7 @@ KNOWN_PRIVILEGES: Final = ", ".join(
         f"{BIND_READ_ONLY}/PATH",
     ]
 )
-#: The advice for a privilege that a node denies.
+#: The advice in the error message for a privilege that a node denies.
 HOW_TO_LIFT: Final = (
     "leave that out, or remove the rule from the node's ORCHD_DENY or --deny and restart its orchd "
     "(every rule also denies privileged)"
@@ -95,18 +97,28 @@ _UNSAFE_DISK_OPTIONS: Final = (
 
 
 def required_by_task(task: Task) -> tuple[str, ...]:
-    """Returns all privileges of a task that its team or its node could withhold."""
+    """Returns all privileges that a task needs, including every added capability and those of its networks.
+
+    The task's team must be allowed to use them, and its node must not deny them.
+    """
     return all_privileges(task.spec.container, (need for attachment in task.networks for need in attachment.needs))
 
 
 def all_privileges(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
-    """Works like `required_by_container`, but every added capability counts, not only the dangerous ones."""
+    """Returns the privileges that a container and its networks need, counting every added capability.
+
+    `required_by_container` differs in that it counts only the dangerous capabilities.
+    """
     added = (CAPABILITY + capability_name(name) for name in container.cap_add)
     return tuple(dict.fromkeys((*required_by_container(container, network_needs), *added)))
 
 
 def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
-    """Returns the privileges that a container and its networks need, in order and without duplicates."""
+    """Returns the privileges that a container and its networks need, in order and without duplicates.
+
+    An added capability counts only if it is dangerous. `network_needs` lists the features that the container's networks
+    require, some of which are privileges.
+    """
     required = [need for need in network_needs if need in _NETWORK_PRIVILEGES]
     if container.privileges.privileged:
         required.append(PRIVILEGED)
@@ -138,7 +150,11 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
 
 
 def required_to_add(capability: str, container: ContainerSpec) -> list[str]:
-    """Returns the privileges that a container needs for one entry of ``cap_add``."""
+    """Returns the privileges that a container needs for one entry of ``cap_add``.
+
+    The list is empty unless the capability is dangerous, or exposes the node's traffic to a container on the host's
+    network.
+    """
     name = capability_name(capability)
     sees_host_traffic = container.namespaces.network == "host" and CAPABILITY + name in HOST_TRAFFIC
     return [CAPABILITY + name] if sees_host_traffic or name in _DANGEROUS_CAPABILITIES else []
@@ -160,7 +176,10 @@ def required_to_mount(file_system: FileSystem) -> list[str]:
 
 
 def _device_privilege(path: str) -> str:
-    """Returns the privilege for a device. Its path is trusted only where containers cannot create links or devices."""
+    """Returns the privilege needed to use a device: ``device:PATH``, or ``privileged`` for an untrusted path.
+
+    Only paths in /dev, except /dev/shm, are trusted, because containers cannot create symlinks or device nodes there.
+    """
     path = normal_path(path)
     return DEVICE + path if is_below(path, "/dev") and not is_below(path, "/dev/shm") else PRIVILEGED  # noqa: S108
 
@@ -192,21 +211,22 @@ def covers(rule: str, privilege: str) -> bool:
     if not directory:
         return rule == privilege or (rule == f"{CAPABILITY}ALL" and privilege.startswith(CAPABILITY))
     if kind == BIND:
-        privilege = _writable(privilege)  # Whoever may write a path may read it too.
+        privilege = _writable(privilege)  # Permission to write a path includes permission to read it.
     requested, path = split_path(privilege)
     return requested == kind and is_below(path, directory)
 
 
 def is_covered(privilege: str, rules: Iterable[str]) -> bool:
-    """Returns whether one of some rules includes a privilege."""
+    """Returns whether any of `rules` includes a privilege, as ``bind:/srv`` includes ``bind-ro:/srv/shop``."""
     return any(covers(rule, privilege) for rule in rules)
 
 
 def first_denied(denied: Collection[str], requested: Iterable[str]) -> str:
-    """Returns the first privilege that a node's ``--deny`` rules refuse, or an empty string.
+    """Returns the first requested privilege that a node's ``--deny`` rules refuse, or an empty string.
 
-    A denied path can be neither read nor written. Nor can the directories above it be mounted, which would expose it.
-    A privileged task can help itself to anything, and one with device rules to any device.
+    A denied path can be neither read nor written, and its parent directories cannot be mounted, because that would
+    expose it. Every rule also denies ``privileged``, because a privileged task can access anything. Likewise, every
+    rule about a device also denies ``device-rules``.
     """
     for privilege in requested:
         if privilege == PRIVILEGED and denied:
@@ -237,15 +257,15 @@ def normalize(privilege: str) -> str:
 
 
 def normal_path(path: str) -> str:
-    """Normalises a path like `posixpath.normpath`, but also collapses two leading slashes."""
+    """Normalises a path with `posixpath.normpath`, and also collapses two leading slashes into one."""
     return posixpath.normpath(path).replace("//", "/")
 
 
 def is_below(path: str, directory: str) -> bool:
-    """Returns whether a normalized path is `directory` or lies inside it."""
+    """Returns whether a normalised path is `directory` or lies inside it."""
     return path == directory or path.startswith(directory if directory == "/" else f"{directory}/")
 
 
 def paths_overlap(first: str, second: str) -> bool:
-    """Returns whether one of two normalized paths is the other or lies inside it."""
+    """Returns whether two normalised paths are equal, or one lies inside the other."""
     return is_below(first, second) or is_below(second, first)

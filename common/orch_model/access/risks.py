@@ -1,4 +1,7 @@
-"""Rates and summarises privileges. docs/guides/privileges.md explains them."""
+"""Classifies privileges by how dangerous they are, and condenses lists of privileges into a few rules.
+
+docs/guides/privileges.md explains the privileges.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,11 @@ from orch_model.access.privileges import (
     split_path,
 )
 
-#: These are not worth reporting to an administrator who deploys them.
+#: Privileges that are too harmless to report to an administrator who deploys a service with them.
 ORDINARY_PRIVILEGES: Final = (f"{DOCKER_API}read", "bind-ro:/etc/localtime", "bind-ro:/etc/timezone")
 _ROOT: Final = frozenset({PRIVILEGED, "host-pid", DEVICE_RULES, ADMIN_SOCKET})
 _SAFE: Final = frozenset({GPUS, f"{DOCKER_API}read", f"{DOCKER_API}deploy"})
-#: Every container has these unless it drops them.
+#: The default capabilities, which every container has unless it drops them.
 _SAFE_CAPABILITIES: Final = frozenset(
     CAPABILITY + name
     for name in (
@@ -36,9 +39,9 @@ _SAFE_CAPABILITIES: Final = frozenset(
         "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
     )
 )  # fmt: skip
-#: All of a host's programs keep files or sockets in these.
+#: Shared directories, in which any application on the host may keep files or sockets.
 _COMMON_PATHS: Final = ("/tmp", "/var/tmp", "/var/log", "/var/log/journal", "/var/mail")  # noqa: S108
-#: Devices that give no access to disks or memory, by the start of their path.
+#: Path prefixes of the devices that give no access to disks or memory.
 _PERIPHERALS: Final = tuple(
     f"/dev/{name}"
     for name in (
@@ -46,29 +49,32 @@ _PERIPHERALS: Final = tuple(
         "serial/", "snd", "spidev", "ttyACM", "ttyAMA", "ttyUSB", "urandom", "vchiq", "video", "zero",
     )
 )  # fmt: skip
-#: Reading these reveals credentials, other containers or the sockets of system services.
+#: Paths where read access reveals credentials, other containers or the sockets of system services.
 _SECRET_PATHS: Final = (
     "/dev", "/etc", "/proc", "/run", "/var/backups", "/var/lib/cloud", "/var/lib/containerd", "/var/lib/containers",
     "/var/lib/docker", "/var/lib/kubelet", "/var/lib/orch", "/var/lib/private", "/var/run",
 )  # fmt: skip
-#: The node runs or trusts what is written to these.
+#: Paths where write access is dangerous, because the node executes or trusts the files there.
 _SYSTEM_PATHS: Final = (
     *_SECRET_PATHS, "/bin", "/boot", "/lib", "/lib32", "/lib64", "/nix", "/opt/orch", "/sbin", "/snap", "/sys", "/usr",
     "/var/cache/apt", "/var/cache/dnf", "/var/lib/apt", "/var/lib/dpkg", "/var/lib/rpm", "/var/lib/snapd",
     "/var/lib/systemd", "/var/spool",
 )  # fmt: skip
-#: Exceptions to both lists, and those that hold only for reading.
+#: `_DATA_PATHS` are exceptions to both lists above. `_PUBLIC_PATHS` are exceptions for read-only mounts.
 _DATA_PATHS: Final = ("/var/lib/orch/binds",)
 _PUBLIC_PATHS: Final = (
     *_DATA_PATHS, "/etc/group", "/etc/hostname", "/etc/hosts", "/etc/localtime", "/etc/machine-id", "/etc/os-release",
     "/etc/passwd", "/etc/resolv.conf", "/etc/ssl/certs", "/etc/timezone",
 )  # fmt: skip
-#: Deeper paths are compared by this many leading names, so that the work stays linear.
+#: The number of leading components by which paths are compared. The limit keeps the work linear for deep paths.
 _DEPTH: Final = 16
 
 
 def is_safe_for_team(privilege: str) -> bool:
-    """Returns whether a privilege in normal form is known to keep a team's members away from other owners' objects."""
+    """Returns whether a team can have a privilege without gaining access to other owners' objects.
+
+    Only privileges that are known to be safe count. A path in the privilege must already be normalised.
+    """
     kind, path = split_path(privilege)
     if kind == DEVICE:
         return not is_root_equivalent(privilege)
@@ -80,7 +86,10 @@ def is_safe_for_team(privilege: str) -> bool:
 
 
 def is_root_equivalent(privilege: str) -> bool:
-    """Returns whether a task could take over its node with a privilege in normal form."""
+    """Returns whether a privilege would let a task take over its node, as root could.
+
+    A path in the privilege must already be normalised.
+    """
     kind, path = split_path(privilege)
     if kind == DEVICE:
         return not path.startswith(_PERIPHERALS)
@@ -92,7 +101,10 @@ def is_root_equivalent(privilege: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def exposes_system(path: str, *, read_only: bool) -> bool:
-    """Returns whether mounting a path in normal form exposes the node's own files, rather than an application's."""
+    """Returns whether bind-mounting a normalised path exposes the node's system files or credentials.
+
+    The result is False for a path that contains only application data.
+    """
     guarded, exempt = (_SECRET_PATHS, _PUBLIC_PATHS) if read_only else (_SYSTEM_PATHS, _DATA_PATHS)
     if any(is_below(path, directory) for directory in exempt):
         return False
@@ -100,7 +112,11 @@ def exposes_system(path: str, *, read_only: bool) -> bool:
 
 
 def _exposes_home(path: str) -> bool:
-    """Returns whether a path holds a user's keys or start-up files. Other directories in a home directory do not."""
+    """Returns whether a path may contain a user's keys or shell start-up files.
+
+    That applies to /home, a whole home directory, and the dotfiles and `bin` in a home directory. Its other
+    subdirectories do not count.
+    """
     names = path.split("/", 4)[1:]
     depth = {"root": 1, "home": 2}.get(names[0])
     if depth is None:
@@ -111,27 +127,38 @@ def _exposes_home(path: str) -> bool:
 
 
 def rule_for(privilege: str) -> str:
-    """Returns the rule that covers a privilege: a path with a placeholder needs the directory that contains it."""
+    """Returns the permission rule that is needed to allow a privilege, which is usually the privilege itself.
+
+    If the path has a template placeholder, the rule names the directory that contains the placeholder:
+    ``bind:/srv/{{.Task.Slot}}`` needs ``bind:/srv``.
+    """
     kind, path = split_path(privilege)
     start, placeholder, _ = path.partition("{{")
     return kind + (posixpath.dirname(start) or "/") if placeholder else privilege
 
 
 def source_directory(source: str) -> str:
-    """Returns a bind source in normal form or, if it has a placeholder, the directory that contains that."""
+    """Returns the normalised source of a bind mount, cut back to the directory before its first placeholder.
+
+    A source without a template placeholder is returned whole.
+    """
     return rule_for(BIND + normal_path(source)).removeprefix(BIND)
 
 
 def ancestors(path: str) -> list[str]:
-    """Returns the directories above an absolute path, without ``/``, from the top down, and then the path itself."""
+    """Returns the parent directories of an absolute path, from the top down, followed by the path itself.
+
+    ``/`` is left out, and only the first `_DEPTH` components of the path are used.
+    """
     names = path.split("/", _DEPTH + 1)[1 : _DEPTH + 1]
     return list(accumulate(f"/{name}" for name in names if name))
 
 
 def fewest_rules(privileges: Iterable[str]) -> list[str]:
-    """Returns a short, sorted list of rules that covers the privileges.
+    """Returns a short, sorted list of permission rules that covers all the given privileges.
 
-    Bind mounts are merged into their common directory, unless that is a top-level one or is root-equivalent.
+    Bind mounts are merged into a rule for their common parent directory, unless that is a top-level directory or
+    mounting it would be root-equivalent.
     """
     groups: dict[str, list[str]] = {}
     for rule in set(map(rule_for, privileges)):
@@ -146,7 +173,11 @@ def fewest_rules(privileges: Iterable[str]) -> list[str]:
 
 
 def _widest_safe_rule(rule: str) -> str:
-    """Returns the rule for the highest directory into which a bind mount may be merged, or else the rule itself."""
+    """Returns the rule for the highest parent directory into which a bind mount rule may safely be merged.
+
+    That directory is neither top-level nor root-equivalent. Any other kind of rule, and a rule that is already
+    root-equivalent, is returned unchanged.
+    """
     kind, path = split_path(rule)
     if kind in (BIND, BIND_READ_ONLY) and not is_root_equivalent(rule):
         for directory in ancestors(path)[1:]:
@@ -156,7 +187,10 @@ def _widest_safe_rule(rule: str) -> str:
 
 
 def _wider_rules(rule: str) -> set[str]:
-    """Returns the other rules that cover a rule's path."""
+    """Returns all broader rules that cover a rule with a path.
+
+    These are the rules for its parent directories and, for a read-only rule, their writable forms and its own.
+    """
     kind, path = split_path(rule)
     if not path:
         return set()

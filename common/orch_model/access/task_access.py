@@ -1,4 +1,7 @@
-"""The permissions of a task that mounts the Docker socket. It gets its own socket instead of the node's."""
+"""Determines the API permissions of a task that mounts the Docker socket.
+
+Such a task gets a socket of its own, with a role and a team, instead of the node's socket.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,14 @@ from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
 
 API_ROLES: Final = ("read", "deploy", "admin")
-#: Container labels that are equivalent to these fields, because Docker clients do not send ``x-orch``.
+#: Container labels that set the socket's role and team, for Docker clients, which cannot send ``x-orch`` settings.
 ROLE_LABEL: Final = "orch.docker_api"
 TEAM_LABEL: Final = "orch.docker_api_team"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
 
 
 class SocketAccess(NamedTuple):
-    """What a task may do through its socket."""
+    """The role and the team that a task has when it calls the API through its Docker socket."""
 
     role: str
     #: The team that the task acts as. Empty for access to the whole cluster.
@@ -26,12 +29,12 @@ class SocketAccess(NamedTuple):
 
 
 def is_api_socket(mount: Mount) -> bool:
-    """Returns whether a mount asks for Docker's socket."""
+    """Returns whether a mount is a bind mount of the Docker socket."""
     return mount.type == MountType.MOUNT_TYPE_BIND and posixpath.normpath(mount.source).lstrip("/") in _SOCKET_PATHS
 
 
 def socket_access(container: ContainerSpec) -> SocketAccess | None:
-    """Returns the permissions that a container requests, or None if it does not mount the socket."""
+    """Returns the role and team that a container requests for its Docker socket, or None if it mounts none."""
     if not any(map(is_api_socket, container.mounts)):
         return None
     return SocketAccess(
@@ -41,10 +44,13 @@ def socket_access(container: ContainerSpec) -> SocketAccess | None:
 
 
 def task_access(task: Task) -> SocketAccess | None:
-    """Returns the permissions that a task gets. A team's task acts as that team, whatever it requests."""
+    """Returns the role and team that a task's Docker socket actually gets, or None if it mounts none.
+
+    A team's task always acts as that team, whatever it requests. The deploy role without a team is reduced to read.
+    """
     requested = socket_access(task.spec.container)
     if requested is None:
         return None
     team = task.team or requested.team
-    # Only a team can deploy without being an administrator. Old stack files may still ask for that.
+    # The deploy role exists only within a team, but old stack files may still request it without a team.
     return SocketAccess("read" if requested.role == "deploy" and not team else requested.role, team)

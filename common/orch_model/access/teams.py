@@ -1,6 +1,7 @@
-"""Which names a team has. They decide who owns a new object, and who owns the data of a volume or the name of an image.
+"""The rules that assign names to teams: team `shop` has `shop`, `shop-*`, `shop_*` and `shop.*`.
 
-An owner is written as the name of a team, or as an empty string for the administrators.
+These rules decide who owns a new object, the data of a volume, and the name of an image. An owner is written as the
+name of a team, or as an empty string for the administrators.
 """
 
 from __future__ import annotations
@@ -15,19 +16,19 @@ from orch_proto import defaults
 from orch_proto.specs_pb2 import Team
 
 ADMINISTRATORS: Final = ""
-#: All teams, by name. Look one up with `get`: indexing a protobuf map adds an entry.
+#: All teams, by name. Use `get` to look up a team, because indexing a protobuf map adds an entry.
 TeamsByName = Mapping[str, Team]
 
 _TEAM_NAME: Final = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _NAME_LENGTH: Final = 63
 _SEPARATORS: Final = ("-", "_", ".")
 _END_OF_WORD: Final = re.compile(r"[-_.]|\Z")
-#: orch gives the administrators' objects these names, or names that start with them.
+#: Names that no team may have, because orch uses them as names or prefixes for the administrators' objects.
 _OWN_NAMES: Final = (INGRESS_NAME, defaults.STANDALONE_NETWORK, "container", "service")
 
 
 def team_name_problem(name: str) -> str:
-    """Returns why a team cannot have a name, or an empty string."""
+    """Returns why `name` is not a valid name for a team, or an empty string if it is valid."""
     if len(name) > _NAME_LENGTH or not _TEAM_NAME.fullmatch(name):
         return (
             f"{name!r} is not a valid team name: use up to {_NAME_LENGTH} characters, a-z and 0-9, with - between words"
@@ -38,17 +39,20 @@ def team_name_problem(name: str) -> str:
 
 
 def starts_with_team(name: str, team: str) -> bool:
-    """Returns whether a name starts with that of a team: `shop`, `shop-test` and `shop_web` do, `shopping` does not."""
+    """Returns whether a name equals a team's name, or starts with it followed by `-`, `_` or `.`.
+
+    For team `shop`, the names `shop`, `shop-test` and `shop_web` match, but `shopping` does not.
+    """
     return name == team or name.startswith(tuple(team + separator for separator in _SEPARATORS))
 
 
 def team_names(team: str) -> str:
-    """Returns the patterns of a team's names, for messages."""
+    """Returns the name patterns that belong to a team, for messages: "shop, shop-*, shop_* and shop.*"."""
     return f"{team}, {team}-*, {team}_* and {team}.*"
 
 
 def describe_owner(owner: str) -> str:
-    """Returns "team shop" or "the administrators"."""
+    """Returns an owner's name for messages: "team shop", or "the administrators" for an empty owner."""
     return f"team {owner}" if owner else "the administrators"
 
 
@@ -58,7 +62,10 @@ def is_reserved(name: str, reserved: Iterable[str]) -> bool:
 
 
 def team_with_name(teams: TeamsByName, name: str) -> Team | None:
-    """Returns the team that a name starts with, even if that name is reserved. There is at most one."""
+    """Returns the team whose name is the prefix of an object's name, or None. At most one team matches.
+
+    The team is returned even if the name is reserved for the administrators.
+    """
     for end in _END_OF_WORD.finditer(name[: _NAME_LENGTH + 1]):
         team = teams.get(name[: end.start()])
         if team is not None:
@@ -67,18 +74,28 @@ def team_with_name(teams: TeamsByName, name: str) -> Team | None:
 
 
 def name_owner(teams: TeamsByName, name: str) -> str:
-    """Returns who has a name."""
+    """Returns the team that owns objects with this name, or `ADMINISTRATORS` ("").
+
+    The administrators own the names that match no team, and the names that are reserved for them.
+    """
     team = team_with_name(teams, name)
     return ADMINISTRATORS if team is None or is_reserved(name, team.reserved_names) else team.name
 
 
 def stated_name(stated: str) -> str:
-    """Returns the name of the team that a certificate or a socket states, also by its `former_prefix`."""
+    """Returns the team name for the value that a certificate or a task's socket gives as its team.
+
+    Certificates and sockets that predate teams give a prefix such as "shop-" (`Team.former_prefix`), so trailing
+    separators are removed.
+    """
     return stated.rstrip("-_")
 
 
 def stated_team(teams: TeamsByName, stated: str) -> Team | None:
-    """Returns the team that a certificate or a socket acts as, or None if what it states fits no team."""
+    """Returns the team that a certificate or a task's socket acts as, or None if no team matches.
+
+    `stated` is the value in the certificate or the socket's settings: the team's name or its `former_prefix`.
+    """
     team = teams.get(stated_name(stated))
     return team if team is not None and stated in (team.name, team.former_prefix) else None
 
@@ -91,20 +108,30 @@ def lacks_team(teams: TeamsByName, role: str, stated: str) -> bool:
 
 
 def default_network_name(team: str) -> str:
-    """Returns the stored name of the network for containers that name none. Each team has its own."""
+    """Returns the stored name of the default network, for containers that specify no network.
+
+    Each team has its own default network. An empty `team` means the administrators.
+    """
     return f"{stated_name(team)}_{defaults.STANDALONE_NETWORK}" if team else defaults.STANDALONE_NETWORK
 
 
 def has_quota(team: Team) -> bool:
-    """Returns whether a team's tasks or memory are limited."""
+    """Returns whether a team has a limit on its number of tasks or on its memory."""
     return team.HasField("tasks") or team.HasField("memory_bytes")
 
 
 def first_word(name: str) -> str:
-    """Returns the start of a name, by which the administrators' objects share a budget."""
+    """Returns the part of a name before the first `-`, `_` or `.`.
+
+    The administrators' objects have no team, so those with the same first word share a budget, for example of stored
+    events or of certificate orders.
+    """
     return _END_OF_WORD.split(name, maxsplit=1)[0] or name[:1]
 
 
 def team_identity(teams: TeamsByName, name: str) -> str:
-    """Returns what tells a team from all others, including those that have had its name or will have it."""
+    """Returns an identifier that tells a team apart from earlier and later teams with the same name.
+
+    For the administrators or an unknown team, the result is `name` itself.
+    """
     return f"{name}/{teams[name].name_reused_at_unix_ms}" if name in teams else name

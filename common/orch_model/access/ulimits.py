@@ -6,11 +6,13 @@ from typing import Final
 
 from orch_proto import defaults
 
-#: These bind only the container's own processes, or its cgroup limits the same resource.
+#: The ulimits that may have any value. They affect only the container's own processes, or its cgroup limits the same
+#: resource.
 _ANY_VALUE: Final = frozenset(
     {"as", "core", "cpu", "data", "fsize", "locks", "nproc", "rss", "rttime", "sigpending", "stack"}
 )
-#: Higher values let a process pin the node's memory or take priority over others; see getrlimit(2).
+#: The highest value that a team may set for each other ulimit. Higher values let a process pin the node's memory or
+#: take priority over other processes; see getrlimit(2).
 _CEILINGS: Final = {
     "memlock": defaults.TEAM_LOCKED_BYTES,
     "msgqueue": defaults.TEAM_LOCKED_BYTES,
@@ -21,8 +23,11 @@ _CEILINGS: Final = {
 
 
 def excessive_ulimit(name: str, soft: int, hard: int) -> str:
-    """Describes a ulimit that is not allowed, or returns an empty string. Negative values mean unlimited."""
-    if name.isascii():  # Lowering can turn another letter into an ASCII one, such as the Kelvin sign into k.
+    """Returns a description of a ulimit that a team may not set, or an empty string if it is allowed.
+
+    Negative values of `soft` and `hard` mean unlimited.
+    """
+    if name.isascii():  # `lower` can turn a non-ASCII letter into an ASCII letter, such as the Kelvin sign into k.
         name = name.lower()
     if name in _ANY_VALUE:
         return ""

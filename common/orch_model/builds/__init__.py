@@ -1,1 +1,4 @@
-"""The session protocol, the Dockerfile parser and the rules for build contexts, shared by both ends of a build."""
+"""The parts of an image build that the client and the builder on the node share.
+
+These are the session protocol, the Dockerfile parser and the rules for build contexts.
+"""

@@ -1,10 +1,10 @@
-"""Reads a cache as Docker's clients and Compose write it, such as ``type=registry,ref=NAME,mode=max``."""
+"""Parses build cache options as Docker's clients and Compose write them: ``type=registry,ref=NAME,mode=max``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-#: These only tune BuildKit's format. orch's cache always has every stage, and never fails a build.
+#: Options that only tune BuildKit's cache format. orch's cache always has every stage, and never fails a build.
 _IGNORED_OPTIONS = {
     "mode", "ignore-error", "image-manifest", "oci-mediatypes", "compression", "compression-level", "force-compression",
 }  # fmt: skip
@@ -12,15 +12,16 @@ _ADVICE = "use type=registry,ref=REGISTRY/NAME:TAG"
 
 
 def cache_reference(cache: str | Mapping[str, str]) -> str:
-    """Returns the image name of a cache, for `Build.cache_from` and `Build.cache_to`.
+    """Returns the image reference of a registry build cache, for `Build.cache_from` and `Build.cache_to`.
 
-    It is empty for ``type=inline``, which needs no action: every image that orch builds has its cache keys.
+    The result is empty for ``type=inline``, which needs no action: every image that orch builds contains its cache
+    keys.
 
     Args:
-        cache: an image name, a list of options as text, or those options with their ``type``.
+        cache: an image reference, comma-separated options as text, or a mapping of the options, including ``type``.
 
     Raises:
-        ValueError: the type or an option is not supported. The arguments are the reason and advice.
+        ValueError: the type or an option is not supported. The error's two arguments are the reason and advice.
     """
     if isinstance(cache, str):
         if "=" not in cache:

@@ -1,4 +1,7 @@
-"""The errors of the Dockerfile parser. `orch_builder.errors` adds those of a running build."""
+"""The base class of build errors, and the Dockerfile parser's error.
+
+`orch_builder.errors` adds the errors of a running build.
+"""
 
 
 class BuildError(Exception):

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 
 class BuildEventKind(enum.Enum):
-    """The type of a build event. `WARNING` and `NOTE` concern the whole build, and the others one step."""
+    """The type of a build event. `WARNING` and `NOTE` concern the whole build; all other types concern one step."""
 
     STARTED = "started"
     CACHED = "cached"
     OUTPUT = "output"
-    #: Standard error in the builds of Docker's clients. Other builds report it as `OUTPUT`.
+    #: A step's standard error, in builds that a Docker client started. Other builds report it as `OUTPUT`.
     ERROR_OUTPUT = "error_output"
     DONE = "done"
     FAILED = "failed"

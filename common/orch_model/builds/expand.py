@@ -94,7 +94,7 @@ class _Expander:
         return self._until("")
 
     def _peek(self, ahead: int = 0) -> str:
-        """Returns a character without consuming it, or "" beyond the end."""
+        """Returns the character `ahead` positions from the current one without consuming it, or "" beyond the end."""
         return self._text[self._at + ahead : self._at + ahead + 1]
 
     def _until(self, ends: str) -> str:

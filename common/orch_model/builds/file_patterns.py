@@ -46,7 +46,7 @@ def component_regex(pattern: str) -> re.Pattern[str]:
 
 
 def _check_size(patterns: Iterable[str]) -> None:
-    """Refuses patterns that would be slow to compile."""
+    """Raises `PatternError` for patterns that would be slow to compile, because of their length or ranges."""
     wide_ranges = 0
     for pattern in patterns:
         if len(pattern) > PATTERN_CHARACTERS_MAX:
@@ -71,7 +71,11 @@ def shell_regex(pattern: str, *, longest: bool) -> re.Pattern[str]:
 
 
 def _join_pieces(pieces: list[str], any_character: str, *, longest: bool = True) -> str:
-    """Joins the pieces between stars. Only the last piece may match beyond its first occurrence."""
+    """Builds a regular expression from `pieces`, the expressions for the text between a pattern's stars.
+
+    Each middle piece is an atomic group that commits to its first occurrence, which prevents exponential backtracking.
+    Only the last piece may match at a later position.
+    """
     if len(pieces) == 1:
         return pieces[0]
     first, *middle, last = pieces
@@ -102,7 +106,10 @@ def _component(pattern: str) -> str:
 
 
 def _bracket(pattern: str, index: int) -> tuple[str, int]:
-    """Translates the bracket expression whose content starts at `index`. Also returns the index after it."""
+    """Translates a glob's bracket expression, whose content starts at `index`, into a regular expression.
+
+    Returns the regular expression and the index after the closing bracket.
+    """
     negated = pattern[index : index + 1] == "^"
     if negated:
         index += 1
@@ -139,7 +146,8 @@ class IgnoreRules:
         Raises:
             PatternError: a line is malformed or too large, or there are too many.
         """
-        #: Whether each rule excludes or re-includes. `_names` and `_patterns` hold indexes into this list.
+        #: For each rule, True if it excludes and False if it re-includes. `_names` and `_patterns` hold indexes into
+        #: this list.
         self._excludes: list[bool] = []
         self._names: dict[str, int] = {}
         patterns: dict[int, str] = {}
@@ -169,14 +177,14 @@ class IgnoreRules:
         last = self._last_named(path)
         for position, regex in self._patterns:
             if position < last:
-                break  # The patterns are stored last first, so none of the rest can win.
+                break  # The patterns are stored in reverse order, so none of the remaining patterns can win.
             if regex.match(path):
                 last = position
                 break
         return last >= 0 and self._excludes[last]
 
     def _last_named(self, path: str) -> int:
-        """Returns the position of the last rule without wildcards for a path or one of its parents, or -1."""
+        """Returns the index of the last wildcard-free rule that names a path or one of its parents, or -1."""
         if not self._names:
             return -1
         last = self._names.get(path, -1)
@@ -188,7 +196,10 @@ class IgnoreRules:
 
 
 def _clean(text: str) -> list[str]:
-    """Returns the components with `.` and `..` resolved; empty for the context itself or a path outside it."""
+    """Splits a `.dockerignore` path into its components, with `.` and `..` resolved.
+
+    The result is empty for the build context itself and for a path outside it.
+    """
     parts: list[str] = []
     for part in text.split("/"):
         if part == "..":
@@ -201,9 +212,9 @@ def _clean(text: str) -> list[str]:
 
 
 def path_regex(parts: list[str]) -> re.Pattern[str]:
-    """Compiles path components, in which `**` matches any number of directories.
+    """Compiles a pattern, given as path components, in which `**` matches any number of directories.
 
-    With `match`, the result accepts the path and everything below it.
+    Used with `match`, the regular expression accepts a matching path and everything below it.
 
     Raises:
         PatternError: a bracket expression is unclosed or empty, or names contain too many `**`.
@@ -217,7 +228,11 @@ def path_regex(parts: list[str]) -> re.Pattern[str]:
 
 
 def _expand_double_stars(part: str) -> list[list[str]]:
-    """Expands `**` within a name: `a**b` to `ab` and `a*/**/b`, `**b` to `**/*b`, and `a**` to `a*`."""
+    """Rewrites a path component that contains `**` into alternatives in which `**` is a whole component.
+
+    For example, `a**b` becomes `ab` and `a*/**/b`, `**b` becomes `**/*b`, and `a**` becomes `a*`. Each alternative is a
+    list of components.
+    """
     if part.strip("*") == "":
         return [["**" if len(part) > 1 else part]]
     first, *rest = _DOUBLE_STAR.split(part)
@@ -234,12 +249,15 @@ def _expand_double_stars(part: str) -> list[list[str]]:
                 expanded.append([*directories, f"{name}*"])
         alternatives = expanded
         if len(alternatives) > _ALTERNATIVES_MAX:
-            break  # The caller refuses this many, so further doubling is wasted.
+            break  # The caller rejects this many alternatives, so there is no point in expanding further.
     return alternatives
 
 
 def _alternative_regex(components: list[str]) -> str:
-    """Returns the regular expression for one alternative. Text between two `**` commits to its first occurrence."""
+    """Returns the regular expression for a list of path components in which `**` is always a whole component.
+
+    The text between two `**` commits to its first occurrence, which prevents exponential backtracking.
+    """
     runs: list[list[str]] = [[]]
     for component in components:
         if component == "**":

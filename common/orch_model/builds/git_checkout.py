@@ -1,4 +1,7 @@
-"""Checks out `URL[#REF[:DIR]]` without history, for build contexts on the client and for ADD on a node."""
+"""Checks out a Git repository without its history, given as `URL[#REF[:DIR]]`.
+
+The client uses this for build contexts, and a node uses it for ADD.
+"""
 
 import os
 import re
@@ -11,9 +14,10 @@ from pathlib import Path
 TIMEOUT_S = 600.0
 _COMMIT = re.compile(r"[0-9a-f]{40}(?:[0-9a-f]{24})?\Z")
 _REF = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/+-]{0,250}\Z")
-#: Submodules must not read local files or run programs.
+#: Environment variables for git. The list of protocols keeps submodules from reading local files or running programs.
 _SETTINGS = {"GIT_ALLOW_PROTOCOL": "http:https:git:ssh", "LC_ALL": "C"}
-#: Set inside Git hooks, where they would redirect the checkout to the caller's repository.
+#: Variables to remove from git's environment. They are set inside Git hooks, where they would redirect the checkout to
+#: the caller's repository.
 _REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_OBJECT_DIRECTORY", "GIT_COMMON_DIR")
 
 Run = Callable[..., subprocess.CompletedProcess[bytes]]
@@ -37,7 +41,7 @@ class GitSource:
 
 
 def keeps_git_directory(build_args: Mapping[str, str]) -> bool:
-    """Returns whether a repository that is a build context keeps its ``.git``."""
+    """Returns whether the build arguments ask to keep ``.git`` in a build context that is a Git repository."""
     return build_args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR") in ("1", "true")
 
 
@@ -47,7 +51,7 @@ def without_credentials(url: str) -> str:
 
 
 def parse(text: str) -> GitSource:
-    """Splits `URL[#REF[:DIR]]`.
+    """Parses `URL[#REF[:DIR]]` into a repository URL, a Git ref and a subdirectory.
 
     Raises:
         GitError: the reference or the directory is invalid.
@@ -109,7 +113,10 @@ def check_out(
 
 
 def _error_from_git_output(stderr: bytes) -> GitError:
-    """Returns the error for a failed command. git tells its failures apart only in text, which LC_ALL keeps English."""
+    """Returns the error for a failed git command, based on its standard error.
+
+    git distinguishes its failures only in the text of its messages, which LC_ALL keeps in English.
+    """
     lines = stderr.decode("utf-8", "replace").strip().splitlines()
     reasons = [line for line in lines if line.startswith(("fatal:", "error:"))] or lines[-1:]
     why = reasons[0][:500] if reasons else ""
@@ -118,7 +125,10 @@ def _error_from_git_output(stderr: bytes) -> GitError:
 
 
 def _credential_options(url: str) -> list[str]:
-    """Returns options that pass the URL's credentials to git without storing them in `.git`, and thus in an image."""
+    """Returns the git options that supply the credentials in a URL, or an empty list if the URL has none.
+
+    Passing credentials as options keeps them out of `.git`, from where they could end up in an image.
+    """
     server = "/".join(url.split("/")[:3]) + "/"
     if server == without_credentials(server):
         return []
@@ -126,7 +136,7 @@ def _credential_options(url: str) -> list[str]:
 
 
 def _fetch_ref(git: Callable[..., str], ref: str) -> str:
-    """Fetches one commit, without history if the server supports that. Returns its local name."""
+    """Fetches a branch, tag or commit, shallowly if the server supports that. Returns the name to check out."""
     refspec = ref or "HEAD"
     try:
         git("fetch", "--quiet", "--depth=1", "--no-tags", "origin", refspec)
@@ -137,5 +147,5 @@ def _fetch_ref(git: Callable[..., str], ref: str) -> str:
             return ref
         if not isinstance(error, _ShallowUnsupportedError):
             raise
-        git("fetch", "--quiet", "--no-tags", "origin", refspec)  # from a plain file server
+        git("fetch", "--quiet", "--no-tags", "origin", refspec)  # a plain file server cannot do shallow fetches
     return "FETCH_HEAD"

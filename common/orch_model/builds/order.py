@@ -1,4 +1,7 @@
-"""Finds the images that a build uses, and orders builds so that each follows those of its images."""
+"""Orders the builds of a stack so that each image is built after the images that it is based on.
+
+In this module, a *base* of a build is any image that it uses, whether in ``FROM``, in ``from=`` or as a named context.
+"""
 
 from __future__ import annotations
 
@@ -15,33 +18,40 @@ from orch_model.builds.errors import DockerfileError
 from orch_model.builds.expand import ExpansionError, expand
 from orch_model.builds.spec import IMAGE, Build
 
-#: A Dockerfile may choose its images by ``TARGETARCH``, and a client does not know which node will build it.
+#: The architectures for which a Dockerfile is evaluated. A Dockerfile may choose its images by ``TARGETARCH``, and the
+#: client does not know which node will build it.
 _NODE_ARCHITECTURES = ("amd64", "arm64", "riscv64")
 
 
 @dataclass(frozen=True)
 class OrderedBuild:
-    """One of several builds, and the images of the others that it uses."""
+    """A build in a stack's build order, with its bases: the images that it uses from the stack's other builds."""
 
     build: Build
-    #: The `Build.image` of each such build, by the named context that can stand for it.
+    #: Maps the name of the named context that can replace a base to the `Build.image` of that base.
     bases: Mapping[str, str]
-    #: The `tagged_name` of every image that one of the builds produces.
+    #: The `tagged_name` of every image that any of the stack's builds produces.
     stack_images: frozenset[str]
 
     def pinned(self, image_ids: Mapping[str, str]) -> Build:
-        """Returns the build with an ID in place of each base that has one, so that no other image can serve."""
+        """Returns a copy of the build in which each base image is pinned to its ID, so no other image can be used.
+
+        `image_ids` maps image names to IDs. A base that is missing there stays unpinned.
+        """
         pins = {context: IMAGE + image_ids[base] for context, base in self.bases.items() if base in image_ids}
         return replace(self.build, named={**self.build.named, **pins})
 
 
 def base_label(image: str, base: str) -> str:
-    """Returns the label in which an image records the ID of a base. It names both, because images inherit labels."""
+    """Returns the key of the label in which an image records the ID of one of its base images.
+
+    The key contains the names of both images, because images inherit the labels of their bases.
+    """
     return _label_prefix(image) + tagged_name(base)
 
 
 def recorded_bases(image: str, labels: Collection[str]) -> set[str]:
-    """Returns the names of the bases for which an image has a `base_label`."""
+    """Returns the names of the base images whose IDs are recorded in an image's labels (see `base_label`)."""
     prefix = _label_prefix(image)
     return {label.removeprefix(prefix) for label in labels if label.startswith(prefix)}
 
@@ -51,9 +61,10 @@ def _label_prefix(image: str) -> str:
 
 
 def used_images(build: Build, dockerfile: Dockerfile) -> dict[str, str]:
-    """Returns the images that a build uses, each by the named context that stands for it, or could do so.
+    """Returns the images that a build uses, keyed by the named context that supplies or could replace each.
 
-    A named context counts even if no line names it. That is how a user declares what only ``ONBUILD`` reads.
+    An image given as a named context counts even if no Dockerfile line refers to it. That is how a user declares an
+    image that only an ``ONBUILD`` trigger reads.
 
     Raises:
         DockerfileError: a stage or the target is invalid.
@@ -66,13 +77,17 @@ def used_images(build: Build, dockerfile: Dockerfile) -> dict[str, str]:
         for architecture in _NODE_ARCHITECTURES:
             plan = stages.plan(dockerfile, build.build_args, named, platform, node_architecture=architecture)
             for image in _images(plan, build):
-                # A context would also replace a stage of the same name, but no stage has a colon in its name.
+                # A named context would also replace a stage of the same name. Adding the tag avoids that, because no
+                # stage has a colon in its name.
                 images[tagged_name(image) if plan.find(image) else image] = image
     return images
 
 
 def _images(plan: stages.BuildPlan, build: Build) -> Iterator[str]:
-    """Yields what ``FROM`` and ``from=`` name in the stages of the target, except stages and named contexts."""
+    """Yields the images that ``FROM`` and ``from=`` refer to in the stages that the build's target needs.
+
+    References to other stages and to named contexts are left out.
+    """
     environments: dict[int | None, dict[str, str]] = {None: {}}
     for stage in plan.needed(build.target):
         if stage.base_index is None and stage.base not in (stages.SCRATCH, *plan.named):
@@ -86,7 +101,10 @@ def _images(plan: stages.BuildPlan, build: Build) -> Iterator[str]:
 def _origins(
     plan: stages.BuildPlan, stage: stages.Stage, build_args: Mapping[str, str], environment: dict[str, str]
 ) -> Iterator[str]:
-    """Yields the expanded values of a stage's ``from=``, and adds its ``ENV`` to `environment`."""
+    """Yields the ``from=`` values of a stage's instructions, with their variables expanded.
+
+    As a side effect, the stage's ``ENV`` variables are added to `environment`.
+    """
     escape = plan.dockerfile.escape
     args: dict[str, str] = {}
     for item in stage.instructions:
@@ -106,17 +124,18 @@ def _origins(
 def order_builds(
     builds: Sequence[Build], uses: Mapping[str, Mapping[str, str]], wanted: Collection[str]
 ) -> tuple[list[OrderedBuild], list[tuple[str, str]]]:
-    """Selects the wanted builds and all that build on them, and puts each after its bases.
+    """Selects the wanted builds and all builds that depend on them, and sorts each after its base images.
 
-    A build that uses its own image gets the previous one. So does one build of each cycle.
+    A build that uses its own image as a base gets the previously built image. A dependency cycle is broken in the same
+    way, at one of its builds.
 
     Args:
-        builds: builds of different images.
+        builds: the builds of a stack, each for a different image.
         uses: the `used_images` of each build, by `Build.image`.
         wanted: the images that must be built.
 
     Returns:
-        The builds, and pairs of an image and a base that it precedes because of a cycle.
+        The builds in order, and an (image, base) pair for each dependency that was ignored to break a cycle.
     """
     producers = {tagged_name(tag): build.image for build in builds for tag in build.tags}
     producers |= {tagged_name(build.image): build.image for build in builds}
@@ -124,7 +143,7 @@ def order_builds(
     for image, own_bases in bases.items():
         for context, used in uses.get(image, {}).items():
             producer = producers.get(tagged_name(used), image)
-            if producer != image and "@" not in used:  # A digest means one image, whatever has the tag.
+            if producer != image and "@" not in used:  # A digest names a fixed image, whichever image has the tag.
                 own_bases[context] = producer
     selected = set(wanted)
     while dependants := {image for image in bases.keys() - selected if selected.intersection(bases[image].values())}:
@@ -136,7 +155,7 @@ def order_builds(
         try:
             order = list(TopologicalSorter(graph).static_order())
         except CycleError as error:
-            # A base that is not wanted for its own sake has a previous image.
+            # Prefer to break the cycle at a base that is not in `wanted`, because that base already has an image.
             base, image = min(pairwise(error.args[1]), key=lambda pair: pair[0] in wanted)
             broken.append((image, base))
             bases[image] = {context: other for context, other in bases[image].items() if other != base}

@@ -31,21 +31,22 @@ from socket import socket
 from typing import Any, Final
 
 VERSION = 2
-#: Located in the same directory as the manager's socket.
+#: The name of the node's Unix socket for builds. It is in the same directory as the manager's socket.
 SOCKET_NAME = "build.sock"
 
 REQUEST, NEED, PART, LAST = b"W", b"N", b"P", b"L"
 EVENT, RESULT, FAILURE = b"E", b"R", b"F"
 AGENT_OPEN, AGENT_DATA, AGENT_CLOSE = b"O", b"D", b"C"
 QUESTION, ANSWER = b"Q", b"A"
-#: The topics of a question. The answers are Base64, `[user name, password, identity token]` and a Boolean, or null.
+#: The topics of a QUESTION. The answer is Base64 for a secret, `[user name, password, identity token]` for a login, and
+#: a Boolean for an SSH agent, or else null.
 SECRET: Final = "secret"  # noqa: S105 -- the name of a topic
 LOGIN: Final = "login"
 AGENT: Final = "agent"
 
 #: Maximum amount of file content per frame.
 PART_BYTES = 1024 * 1024
-#: Large enough for the listings of the largest contexts.
+#: The maximum size of a frame, which is large enough for the listings of the largest contexts.
 FRAME_BYTES_MAX = 128 * 1024 * 1024
 ENTRIES_MAX = 200_000
 #: Maximum total size of the files in a build's contexts.
@@ -65,7 +66,7 @@ class SessionBroken(Exception):  # noqa: N818 -- the name is clear without a suf
 
 
 class BuildSession:
-    """One end of a build session.
+    """One end of the connection between a build client and a node, which sends and receives protocol frames.
 
     Args:
         connection: a connected stream socket. The caller closes it.
@@ -135,17 +136,17 @@ class BuildSession:
 
 
 class FailureFinder:
-    """Finds the FAILURE frame in a node's output, for a relay that passes the bytes on."""
+    """Scans a node's build output for the FAILURE frame, so that a relay of the raw bytes learns of a failure."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        #: What has yet to arrive of a frame that is not kept.
+        #: The number of bytes of the current, ignored frame that have yet to arrive.
         self._skipped_bytes = 0
         #: The frame's `code` and `message`; empty unless the build has failed.
         self.failure: dict[str, str] = {}
 
     def feed(self, data: bytes) -> None:
-        """Consumes the next bytes of the stream."""
+        """Scans the next bytes of the node's output, and sets `failure` once a FAILURE frame is complete."""
         buffer = self._buffer
         buffer += data[self._skipped_bytes :]
         self._skipped_bytes = max(self._skipped_bytes - len(data), 0)
@@ -165,7 +166,10 @@ def frame(kind: bytes, content: bytes = b"") -> bytes:
 
 
 def _frame_bytes(buffer: bytearray) -> int:
-    """Returns the size of the first frame with its header. That exceeds the buffer while the header is incomplete."""
+    """Returns the size in bytes of the first frame in a buffer, including its header.
+
+    While the header is incomplete, the result is larger than the buffer, so callers wait for more data.
+    """
     return _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")
 
 
@@ -179,12 +183,12 @@ def take_frames(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
 
 
 def encode_json(value: object) -> bytes:
-    """Encodes the payload of a frame."""
+    """Encodes a value as compact JSON, for the payload of a frame."""
     return json.dumps(value, separators=(",", ":"), allow_nan=False).encode()
 
 
 def parse_json(content: bytes) -> Any:
-    """Parses the payload of a frame.
+    """Parses the JSON payload of a frame.
 
     Raises:
         SessionBroken: the payload is not valid JSON.

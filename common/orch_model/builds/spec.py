@@ -40,7 +40,8 @@ class Build:
     inline: str = ""
     #: Data for ``RUN --mount=type=secret``, by ID.
     secrets: Mapping[str, bytes] = field(default_factory=dict, repr=False)
-    #: Why secrets of a stack file are missing from `secrets`. A build that has such a problem is refused.
+    #: Errors that explain why secrets of a stack file are missing from `secrets`. A build with such an error is
+    #: refused.
     secret_problems: Sequence[str] = ()
     #: Agent sockets or key files for ``RUN --mount=type=ssh``, by ID. An empty path means ``$SSH_AUTH_SOCK``.
     agents: Mapping[str, str] = field(default_factory=dict)
@@ -96,7 +97,10 @@ class Build:
 
     @property
     def options(self) -> dict[str, object]:
-        """The options that are set and go to the node, which builds one platform at a time."""
+        """The build options to send to the node, by name, without those that are unset.
+
+        A node builds one platform at a time.
+        """
         options = {name: getattr(self, name) for name in _OPTIONS}
         options |= {"platform": ",".join(self.platforms), "push": self.pushed_names}
         return {name: value for name, value in options.items() if value}
@@ -108,26 +112,32 @@ class Build:
 
     @property
     def directories(self) -> dict[str, str]:
-        """The named contexts that are not images."""
+        """The named contexts that are directories or Git URLs rather than images, by name."""
         return {name: value for name, value in self.named.items() if not value.startswith(IMAGE)}
 
 
-#: For each pushed name, the OCI descriptors of the manifests that its index is to list.
+#: For each pushed image name, the OCI descriptors of the manifests that its multi-platform index will list.
 PushedManifests = Mapping[str, Sequence[object]]
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlatformRun(Build):
-    """The build of one platform of an image that only a registry keeps. It pushes by digest."""
+    """The build of a single platform of a multi-platform image, which is stored only in a registry.
 
-    #: What the earlier runs have pushed.
+    Each run pushes its manifest by digest, and the last run writes the index under the image's names.
+    """
+
+    #: The manifests that the runs for earlier platforms have pushed.
     earlier: PushedManifests
-    #: Whether this run writes the indexes under the names.
+    #: Whether this is the last platform, whose run pushes the index under each of the image's names.
     is_last: bool
 
     @property
     def options(self) -> dict[str, object]:
-        """Also takes away the image's local names, which stand for what is in the registry."""
+        """The build options to send to the node, with the results of the earlier platforms and no local names.
+
+        The image gets no names on the node, because those names refer to the multi-platform index in the registry.
+        """
         return {**super().options, "names": [], "earlier": self.earlier, "is_last": self.is_last}
 
 
@@ -141,9 +151,9 @@ class BuildResult:
     digest: str = ""
     #: The manifests pushed so far, which the run for the next platform needs.
     manifests: PushedManifests = field(default_factory=dict, repr=False, compare=False)
-    #: The ID of each image that the build has used by a tag that no registry has given it, by that tag.
+    #: The base images that the build used by a local tag, rather than a tag pulled from a registry: their IDs, by tag.
     local_bases: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
-    #: What the node that has built the image calls itself.
+    #: The name that the node which built the image reports for itself.
     node: str = field(default="", repr=False, compare=False)
 
 

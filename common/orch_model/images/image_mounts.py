@@ -17,5 +17,8 @@ def mounted_image(container: ContainerSpec, mount: Mount) -> ContainerSpec:
 
 
 def all_images(container: ContainerSpec) -> list[ContainerSpec]:
-    """Returns the container itself, followed by `mounted_image` of each image mount."""
+    """Returns a container spec for each image that a container needs, so that all can be pulled the same way.
+
+    The first is the container itself. It is followed by the `mounted_image` of each image mount.
+    """
     return [container, *(mounted_image(container, mount) for mount in image_mounts(container))]

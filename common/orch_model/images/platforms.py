@@ -9,7 +9,8 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final
 
-#: Requests an image that runs on every CPU of a node's architecture. Builds use it for base images.
+#: The platform name that requests an image which runs on every CPU of a node's architecture. Builds use it for base
+#: images.
 PORTABLE = "local"
 #: Other names of architectures, with the variant that they imply.
 _ALIASES = {
@@ -25,8 +26,8 @@ _ALIASES = {
     "armv8l": ("arm", "v8"),
 }
 _ARCHITECTURE = re.compile(r"386|amd64|arm(64)?|loong64|mips(64)?(le)?|ppc64(le)?|riscv64|s390x")
-#: Variants, oldest first. Each can run images for the earlier ones. The baselines amd64/v1 and arm64/v8 are written
-#: without a variant.
+#: The variants of each architecture, oldest first. Each variant can run images for the earlier variants. The baselines
+#: amd64/v1 and arm64/v8 are written without a variant.
 _VARIANTS = {
     "amd64": ("", "v2", "v3", "v4"),
     "arm": ("v5", "v6", "v7", "v8"),
@@ -38,7 +39,7 @@ _32_BIT = {"amd64": ("386", ""), "arm64": ("arm", "v8")}
 
 @dataclass(frozen=True, slots=True)
 class ImagePlatform:
-    """A normalized platform. Create it with `of` or `parse`."""
+    """A normalised image platform, such as linux/arm/v7. Create it with `of` or `parse`."""
 
     os: str
     architecture: str
@@ -49,7 +50,7 @@ class ImagePlatform:
 
     @staticmethod
     def of(system: str, architecture: str, variant: str = "") -> ImagePlatform:
-        """Normalises the fields of an index entry or an image config."""
+        """Returns the normalised platform for the OS, architecture and variant in an index entry or image config."""
         architecture, implied = _ALIASES.get(architecture.lower(), (architecture.lower(), ""))
         variant = f"v{variant}" if variant[:1].isdigit() else variant.lower()
         variant = variant.removesuffix(".0") or implied
@@ -57,7 +58,10 @@ class ImagePlatform:
 
     @staticmethod
     def single(system: str, architecture: str) -> ImagePlatform:
-        """Returns the platform of an image that no index lists. Nodes ignore its variant, which many configs omit."""
+        """Returns the platform of a single-platform image, which no index lists, without a variant.
+
+        Nodes ignore the variant of such an image, because many image configs omit it.
+        """
         return replace(ImagePlatform.of(system, architecture), variant="")
 
     @staticmethod
@@ -85,7 +89,9 @@ class ImagePlatform:
 
 
 def requested_platform(text: str, node_architecture: str) -> ImagePlatform:
-    """Returns the platform that `--platform` selects on a node. The default is its own, without optional CPU features.
+    """Returns the platform that a `--platform` value selects on a node.
+
+    The default is the node's own architecture at its baseline variant, without optional CPU features.
 
     Raises:
         ValueError: the text is not a platform.
@@ -95,7 +101,7 @@ def requested_platform(text: str, node_architecture: str) -> ImagePlatform:
     return ImagePlatform.parse(text)
 
 
-#: The platform of an image that states none.
+#: The platform of an image that does not state its platform.
 ANY_PLATFORM: Final = ImagePlatform("linux", "")
 
 
@@ -105,12 +111,15 @@ def normal_architecture(name: str) -> str:
 
 
 def can_run(node_architecture: str, image_architecture: str) -> bool:
-    """Returns whether a node can run images of an architecture. An image without one runs anywhere."""
+    """Returns whether a node can run images of an architecture. An image without an architecture runs anywhere."""
     node = normal_architecture(node_architecture)
     narrow, _ = _32_BIT.get(node, ("", ""))
     return normal_architecture(image_architecture) in ("", node, narrow)
 
 
 def has_variant(node: ImagePlatform, wanted: ImagePlatform) -> bool:
-    """Returns whether a node that `can_run` an architecture has the variant too. An unknown one restricts nothing."""
+    """Returns whether a node's CPU supports the variant of a wanted platform, such as amd64/v3.
+
+    The caller has checked the architecture with `can_run`. An unknown variant is accepted on every node.
+    """
     return wanted.variant not in _VARIANTS.get(wanted.architecture, ()) or wanted in node.runnable()

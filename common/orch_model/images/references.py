@@ -23,14 +23,21 @@ def image_reference_problem(text: str) -> str:
 
 
 def unambiguous(text: str) -> str:
-    """Spells a reference so that no ID can shadow a name such as ``cafe``, and no name an ID of 12 or more digits."""
+    """Rewrites a hexadecimal image reference so that it can be read only as an ID or only as a name.
+
+    With 12 or more digits it is an ID, and gets the prefix ``sha256:``. A shorter word such as ``cafe`` is a name, and
+    gets the tag ``:latest``. Other references are returned unchanged.
+    """
     if re.fullmatch(r"[0-9a-f]{12,64}", text):
         return f"sha256:{text}"
     return f"{text}:latest" if re.fullmatch(r"[0-9a-f]{4,11}", text) else text
 
 
 def can_pin(reference: str, pin: str) -> bool:
-    """Returns whether a pin agrees with the digest or the ID in a reference. A tag can stand for any image."""
+    """Returns whether an image reference may be pinned to `pin`, which is a digest reference or an image ID.
+
+    A reference that already has a digest or an ID must agree with the pin. A tag may be pinned to any image.
+    """
     if "@" in reference:
         return pin.partition("@")[2] == reference.partition("@")[2]
     start = unambiguous(reference)

@@ -23,7 +23,10 @@ def registry_of(image: str) -> str:
 
 
 def login_name(registry: str, owner: str = "") -> str:
-    """Returns the name of a login of a stack or service, or by default of the whole cluster."""
+    """Returns the name of the secret in which nodes receive the login for a registry.
+
+    `owner` is the stack or service that the login belongs to, or empty for a login of the whole cluster.
+    """
     prefix = f"{owner}_{_LOGIN_PREFIX}" if owner else _LOGIN_PREFIX
     plain = re.sub(r"[^A-Za-z0-9.-]", "_", registry).strip("_")
     if len(prefix) + len(plain) > defaults.SECRET_NAME_LENGTH:

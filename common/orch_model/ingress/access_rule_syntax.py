@@ -1,4 +1,7 @@
-"""Valid values of access rules. Clients bring them into normal form; managers and nodes accept only that form."""
+"""Parses and validates the values in a route's access rules, such as `allow_ips` and `forward_auth`.
+
+Clients normalise these values, and managers and nodes accept only the normalised form.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,8 @@ from orch_model.ingress.syntax import is_valid_path, is_wildcard
 from orch_model.x_orch_syntax import FALSE_WORDS, TRUE_WORDS
 from orch_proto.types_pb2 import AccessRules
 
-#: Narrower than `ipaddress`, which also reads masks, and zones with any characters.
+#: The characters of an address range. This is stricter than `ipaddress`, which also accepts netmasks, and IPv6 zones
+#: with any characters.
 _RANGE: Final = re.compile(r"[0-9A-Fa-f:.]+(/[0-9]{1,3})?")
 _NOT_A_RANGE: Final = "expected one address or range, such as 203.0.113.7, 203.0.113.0/24 or 2001:db8::/32"
 _QUERY: Final = re.compile(r"([-._~A-Za-z0-9=&]|%[0-9A-Fa-f]{2})*")
@@ -31,14 +35,18 @@ def parse_range(text: str) -> str:
     network = given.network
     if given.ip != network.network_address:
         raise ValueError(f"write {given.ip} for one address, or {network} for the whole range")
-    # The proxy sees an IPv4 client by its IPv4 address.
+    # The proxy sees an IPv4 client by its IPv4 address, so convert an IPv4-mapped IPv6 range.
     if isinstance(given, ipaddress.IPv6Interface) and given.ipv4_mapped is not None:
         return f"{given.ipv4_mapped}/{network.prefixlen - 96}"
     return str(network)
 
 
 def parse_public_path(text: str) -> str:
-    """Returns a path that is exempt from the access rules. Raises ValueError if it is not valid."""
+    """Parses and normalises an entry of `public_paths`, the paths that are exempt from a host's access rules.
+
+    Raises:
+        ValueError: the path is not valid, or would cover the whole host.
+    """
     if text.lower() in TRUE_WORDS | FALSE_WORDS:
         raise ValueError("it lists the paths that are exempt from the access rules, such as /hooks")
     path = parse_path(text)
@@ -48,10 +56,12 @@ def parse_public_path(text: str) -> str:
 
 
 def parse_forward_auth(text: str) -> str:
-    """Returns ``HOST[/PATH[?QUERY]]``. A final slash stays, because it can matter to the forward-auth service.
+    """Parses the address of a forward-auth service, and returns it normalised as ``HOST[/PATH[?QUERY]]``.
+
+    A trailing slash is kept, because it can matter to the forward-auth service.
 
     Raises:
-        ValueError: it is not valid.
+        ValueError: the address is not valid.
     """
     if text.lower() in TRUE_WORDS | FALSE_WORDS:
         raise ValueError("it is not a switch: write an address such as auth.example.com/verify, or remove forward_auth")
@@ -74,7 +84,10 @@ def is_valid_forward_auth(text: str) -> bool:
 
 
 def access_rule_problems(rules: AccessRules) -> Iterator[str]:
-    """Yields what is wrong with declared access rules. Each text follows the name of their route."""
+    """Yields an error message for each problem with the access rules that a route declares.
+
+    Each message is the rest of a sentence that starts with the route's name.
+    """
     if not (rules.allow_ips or rules.basic_auth or rules.basic_auth_id or rules.forward_auth):
         found = "has public_paths but no access rules" if rules.public_paths else "has empty access rules"
         yield f"{found}, so all of it is open: add allow_ips, basic_auth or forward_auth"

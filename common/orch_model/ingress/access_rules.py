@@ -1,4 +1,7 @@
-"""Reads the access rules in force, and finds who may answer forward auth. See docs/decisions/0103-access-rules.md."""
+"""Reads the access rules in force on a service's hosts, and decides who may answer their forward auth.
+
+A host with access rules is called *protected*. See docs/decisions/0103-access-rules.md.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,17 @@ from orch_proto.dispatcher_pb2 import AssignedAccessRules
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import AccessRules, Route
 
-#: How a user lets another owner's forward-auth service answer.
+#: Advice on how to accept a forward-auth service that now belongs to another owner.
 REBIND_ADVICE: Final = "repeat `orch deploy` for this service, or change its forward_auth, for example by adding ?v=2"
 _SALT_LENGTH: Final = 32
 
 
 def owner_key(service: Service) -> str:
-    """Identifies the owner of a service's routes, as in "sales/stack shop". A stack that is deployed anew keeps it."""
+    """Returns a key for the owner of a service's routes: its team and its stack, as in "sales/stack shop".
+
+    A service without a stack is its own owner. The key is made of names, so it stays the same when a stack is removed
+    and deployed again.
+    """
     annotations = service.spec.annotations
     stack = annotations.labels.get(NAMESPACE_LABEL)
     return f"{service.team}/stack {stack}" if stack else f"{service.team}/service {annotations.name}"
@@ -31,14 +38,18 @@ def owner_team(key: str) -> str:
 
 
 def owner_name(key: str) -> str:
-    """Returns an `owner_key` for display, as in "stack shop"."""
+    """Returns an `owner_key` without its team, for display, as in "stack shop"."""
     return key.partition("/")[2]
 
 
 def may_decide_for(forward_auth_owner: str, service: Service) -> bool:
-    """Returns whether an owner may see the cookies of a service's clients, and admit them."""
+    """Returns whether a forward-auth service of the given owner may authenticate requests to `service`.
+
+    A forward-auth service sees the clients' cookies and decides who gets in, so it must belong to the administrators or
+    to the same team. `forward_auth_owner` is an `owner_key`.
+    """
     team = owner_team(forward_auth_owner)
-    return not team or team == service.team  # the administrators have none
+    return not team or team == service.team  # the administrators have no team
 
 
 def forward_auth_host(rules: AccessRules) -> str:
@@ -47,7 +58,11 @@ def forward_auth_host(rules: AccessRules) -> str:
 
 
 def with_wildcard_served_hosts(service: Service, routes: list[Route]) -> list[Route]:
-    """Returns some routes of a service, followed by a copy of each wildcard route per protected host it serves."""
+    """Returns `routes` plus copies of its wildcard routes for the protected hosts that those wildcards serve.
+
+    Such a host has access rules but no route of its own (`Service.wildcard_served_hosts`). Each copy has that host in
+    place of the wildcard.
+    """
     copies = []
     for host in service.wildcard_served_hosts:
         wildcard = wildcard_of(host)
@@ -59,15 +74,19 @@ def with_wildcard_served_hosts(service: Service, routes: list[Route]) -> list[Ro
 
 
 def assigned_routes(service: Service) -> list[Route]:
-    """Returns the routes that the proxy has for a service."""
+    """Returns the routes that the proxy is configured with for a service.
+
+    These are the routes that the service currently serves, plus copies of its wildcard routes for the protected hosts
+    that have no route of their own.
+    """
     return with_wildcard_served_hosts(service, served_routes(service))
 
 
 def protected_names(service: Service) -> set[str]:
-    """Returns a service's protected hosts and the wildcards that could serve them. Only ingress nodes get these.
+    """Returns a service's hosts that have access rules, and the wildcards that could serve those hosts.
 
-    With forward auth, all the service's hosts count, because a node needs the access rules to remove a forged identity
-    from requests.
+    Only ingress nodes get the routes for these names. If any host uses forward auth, all of the service's hosts count,
+    because a node needs the access rules to remove a forged identity from requests.
     """
     if service.pending_delete:
         return set()
@@ -78,7 +97,10 @@ def protected_names(service: Service) -> set[str]:
 
 
 def assigned_access_rules(service: Service) -> dict[str, AssignedAccessRules]:
-    """Returns the access rules of the hosts that a service serves as nodes get them, but without the digests."""
+    """Returns the access rules of a service's hosts in the form that is sent to nodes, by host.
+
+    The digests of the basic auth passwords are not filled in.
+    """
     assigned = {}
     for host in {route.host for route in assigned_routes(service) if route.host in service.protected_hosts}:
         stored = service.protected_hosts[host]
@@ -87,9 +109,11 @@ def assigned_access_rules(service: Service) -> dict[str, AssignedAccessRules]:
             allow_ips=rules.allow_ips, forward_auth=rules.forward_auth, public_paths=rules.public_paths
         )
         if rules.basic_auth or rules.basic_auth_id:
-            # An ID is random and its content never changes, so the salt also tells which passwords a node has.
+            # A secret's ID is random and its content never changes, so the salt also identifies which passwords a node
+            # has.
             assigned[host].password_salt = hashlib.sha256(rules.basic_auth_id.encode()).hexdigest()[:_SALT_LENGTH]
-        if may_decide_for(stored.forward_auth_owner, service):  # one of them may have changed its team
+        # Check again, because either service may have moved to another team.
+        if may_decide_for(stored.forward_auth_owner, service):
             assigned[host].forward_auth_owner = stored.forward_auth_owner
             assigned[host].forward_auth_route_path = stored.forward_auth_route_path
     return assigned

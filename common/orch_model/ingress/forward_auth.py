@@ -1,6 +1,6 @@
-"""Finds the route that a host's forward-auth address leads to, and whether the proxy asks it.
+"""Resolves a host's forward-auth address to a route, and explains when the proxy will refuse to use it.
 
-access_checks.lua enforces these rules.
+The proxy enforces the same rules in access_checks.lua.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from orch_proto.types_pb2 import AccessRules, Route
 
 
 class ForwardAuthTarget(NamedTuple):
-    """Where a forward-auth address leads."""
+    """The service and the route that a forward-auth address resolves to."""
 
     service: Service
     route: Route
-    #: Whether the service also has the wildcard above the address's host, without a path.
+    #: Whether the service also has a route, without a path, for the wildcard that covers the address's host.
     has_wildcard: bool
 
 
@@ -36,21 +36,26 @@ def _is_localhost(host: str) -> bool:
 
 
 class ForwardAuthTargets:
-    """Finds where forward-auth addresses lead, while no service changes. It reads the routes of each service only once.
+    """Resolves forward-auth addresses to the routes that serve them.
+
+    The routes of each service are cached, so an instance is valid only while no service changes.
 
     Args:
-        claimants: returns the services that may have routes of a host.
+        claimants: returns the services that may have routes for a host.
     """
 
     def __init__(self, claimants: Callable[[str], Iterable[Service]]) -> None:
         self._claimants = claimants
-        #: By service ID, host and path.
+        #: The cached routes, by service ID, host and path.
         self._routes: dict[str, dict[str, dict[str, Route]]] = {}
-        #: By host and path.
+        #: The cached service of each route, by host and path.
         self._services: dict[str, dict[str, Service]] = {}
 
     def find(self, rules: AccessRules) -> ForwardAuthTarget | None:
-        """Returns the route whose tasks a host's forward-auth address leads to, whoever owns it."""
+        """Returns the service and route that the rules' forward-auth address resolves to, whoever owns them.
+
+        The result is None if the rules have no forward auth, no route matches, or the matching route is a redirect.
+        """
         if not rules.forward_auth:
             return None
         host, path = forward_auth_host(rules), _forward_auth_path(rules)
@@ -90,7 +95,11 @@ class ForwardAuthTargets:
 
 
 def why_not_asked(host: str, protected: Service, target: ForwardAuthTarget) -> tuple[str, str] | None:
-    """Returns the cause and the advice if the proxy does not ask a host's forward-auth service of the right owner."""
+    """Returns (cause, advice) if the proxy will refuse to call a host's forward-auth service, or else None.
+
+    The host then admits nobody. The caller has already checked that `target`, the route that the forward-auth address
+    resolves to, has the expected owner. `protected` is the service with the access rules for `host`.
+    """
     stored = protected.protected_hosts[host]
     name, path = forward_auth_host(stored.access_rules), _forward_auth_path(stored.access_rules)
     subject = f"its forward-auth address {stored.access_rules.forward_auth}"
@@ -118,7 +127,10 @@ def why_not_asked(host: str, protected: Service, target: ForwardAuthTarget) -> t
 
 
 def hides_sign_in(host: str, rules: AccessRules, route: Route) -> bool:
-    """Returns whether a host's access rules also apply to all pages of its forward-auth service, which has `route`."""
+    """Returns whether a host's access rules also block the sign-in pages of its own forward-auth service.
+
+    That happens if `route`, the forward-auth service's route, is on the same host and not in `public_paths`.
+    """
     is_open = any(_covers(each, route.path) or _covers(route.path, each) for each in rules.public_paths)
-    # A route that ends at the forward-auth address itself has no pages.
+    # A route whose path is the forward-auth address itself has no sign-in pages.
     return route.host == host and route.path != _forward_auth_path(rules) and not is_open

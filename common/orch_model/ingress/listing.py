@@ -1,4 +1,4 @@
-"""Routes as users see them: each with its service and the certificate of its host."""
+"""Lists routes for display, each with its service and the certificate of its host."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from orch_proto.types_pb2 import AccessRules, Route
 
 @dataclass(frozen=True, slots=True)
 class ServiceRoute:
-    """One route of a service."""
+    """One route of a service, with its certificate's status and properties for display."""
 
     #: The route, as in the service's spec.
     route: Route
     #: The service.
     service: Service
-    #: The certificate of the route's host. It is empty until there is one, or an error.
+    #: The status of the certificate of the route's host. It is empty until a certificate is issued or an attempt fails.
     certificate: CertificateStatus
 
     @property
@@ -34,7 +34,7 @@ class ServiceRoute:
 
     @property
     def url(self) -> str:
-        """The address for clients."""
+        """The route's HTTPS URL."""
         return f"https://{self.name}"
 
     @property
@@ -44,7 +44,10 @@ class ServiceRoute:
 
     @property
     def is_served_by_wildcard(self) -> bool:
-        """Whether it is the copy of a wildcard's route for a protected host. It shares the wildcard's certificate."""
+        """Whether this route is a copy of a wildcard route, made for a host that has access rules but no route.
+
+        Such a route shares the wildcard's certificate.
+        """
         return self.route.host in self.service.wildcard_served_hosts
 
     @property
@@ -55,7 +58,10 @@ class ServiceRoute:
 
     @property
     def options(self) -> dict[str, list[str]]:
-        """The options that are set, by key, with the access rules in force and without `name` and `target`."""
+        """The route's options that are set, with their values as text, by key.
+
+        They include the access rules in force on the host, and leave out what `name` and `target` already show.
+        """
         route = copy.deepcopy(self.route)
         for field in ("path", "port", "redirect", "access_rules"):
             route.ClearField(field)
@@ -72,13 +78,16 @@ class ServiceRoute:
 
     @property
     def failure(self) -> FailingRoute | None:
-        """The failure that the leader has stored, if the route's requests fail."""
+        """The leader's record that requests to this route are failing, or None if they are not."""
         key = (self.route.host, self.route.path)
         return next((each for each in self.service.failing_routes if (each.host, each.path) == key), None)
 
     @property
     def has_certificate(self) -> bool:
-        """Whether the host has the certificate that it is meant to have. It may have expired."""
+        """Whether the host has its intended certificate, rather than none or a provisional fallback.
+
+        The certificate may have expired.
+        """
         return bool(self.certificate.not_after_unix_ms) and not self.certificate.is_provisional
 
     @property
@@ -89,8 +98,11 @@ class ServiceRoute:
 
 
 def certificate_ids(service: Service) -> dict[str, str]:
-    """Returns, for each host of a service, the ID of the secret that its routes name, or an empty string."""
-    routes = sorted(claimed_routes(service), key=lambda route: route.certificate_id)  # a route that names one wins
+    """Returns, for each host of a service, the ID of the secret with the user's own certificate.
+
+    The value is an empty string for a host whose routes name no certificate.
+    """
+    routes = sorted(claimed_routes(service), key=lambda route: route.certificate_id)  # a route with a certificate wins
     return {route.host: route.certificate_id for route in routes}
 
 
@@ -113,11 +125,14 @@ def routes_digest(
     expiry_unix_ms: Callable[[str], int],
     rules_by_host: Iterable[Mapping[str, AssignedAccessRules]],
 ) -> str:
-    """Returns a digest of routes in any order, with which a client asks whether a node serves what it has read.
+    """Returns a hash of routes, their certificates and their access rules, independent of their order.
+
+    A client uses the hash to ask a node whether it already serves the routes that the client has read.
 
     Args:
-        routes: those of some services.
-        expiry_unix_ms: identifies a host's certificate, or returns 0 without one.
+        routes: the routes of the services in question.
+        expiry_unix_ms: returns when a host's certificate expires, which identifies the certificate, or 0 if it has
+            none.
         rules_by_host: the access rules of each service, by host.
     """
     lines = [
@@ -126,7 +141,7 @@ def routes_digest(
         for each in routes
     ]
     for of_service in rules_by_host:
-        # The salt stands for the passwords. With their digests, a caller could test guesses.
+        # The salt represents the passwords. If their digests were included, a caller could test guesses.
         lines += (
             f"{host} {rules.password_salt} {rules.forward_auth} "
             f"{rules.forward_auth_owner} {rules.forward_auth_route_path} "

@@ -8,5 +8,8 @@ from orch_proto.specs_pb2 import IngressConfig
 
 
 def is_ingress_node(node: Node, config: IngressConfig) -> bool:
-    """Returns whether a node gets the routes and their keys, whether or not it is up and has HAProxy."""
+    """Returns whether a node meets the cluster's ingress constraints, and so is sent routes and their TLS keys.
+
+    Whether the node is up and has HAProxy is not checked.
+    """
     return not first_violated(tuple(config.constraints), node)

@@ -1,4 +1,4 @@
-"""Routes on one line, as flags and service labels have them."""
+"""Parses the one-line syntax for routes that command-line flags and service labels use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from orch_model.x_orch_syntax import keyed_values, split_words
 from orch_proto.types_pb2 import Route
 from orch_support.text import did_you_mean
 
-#: The options by their current and their old names. Each has the name that it is listed under, for error messages.
+#: The options by their current and their old names. Each option carries the name that it is listed under, so that error
+#: messages use the name that the user wrote.
 _OPTIONS: Final = ROUTE_OPTIONS | {
     old: ROUTE_OPTIONS[new]._replace(name=old) for old, new in RENAMED_KEYS.items() if new in ROUTE_OPTIONS
 }
@@ -21,7 +22,11 @@ _ACCESS_RULE_KEYS: Final = [name for name, option in _OPTIONS.items() if option.
 
 
 def set_routes(routes: MutableSequence[Route], text: str) -> None:
-    """Replaces routes with those of a text. Raises ValueError if it is not valid."""
+    """Parses routes in the one-line syntax, and replaces the contents of `routes` with them.
+
+    Raises:
+        ValueError: the text is not valid.
+    """
     parsed = parse_routes(text)
     if routes or parsed:
         del routes[:]
@@ -29,15 +34,17 @@ def set_routes(routes: MutableSequence[Route], text: str) -> None:
 
 
 def parse_routes(text: str) -> list[Route]:
-    """Parses ``shop.example.com/api,port=8080 www.example.com,redirect=shop.example.com``.
+    """Parses a list of routes in the one-line syntax of flags and labels.
+
+    An example is ``shop.example.com/api,port=8080 www.example.com,redirect=shop.example.com``.
 
     Raises:
-        ValueError: it is not valid.
+        ValueError: the text is not valid.
     """
     words = split_words(text)
     _check_bare_words(text)
     if words and "=" not in words[0]:
-        words[0] = f"host={words[0]}"  # even if an option has that name
+        words[0] = f"host={words[0]}"  # the first word is a host, even if an option has the same name
     routes: list[Route] = []
     keys_of_route: set[str] = set()
     for key, value in keyed_values(words, "host", ("host", *ROUTE_OPTIONS)):
@@ -55,7 +62,10 @@ def parse_routes(text: str) -> list[Route]:
 
 
 def hosts_with_other_access_rules(routes: Iterable[Route], text: str) -> list[str]:
-    """Returns the hosts to which a text gives other access rules than `routes` do. An invalid text gives none."""
+    """Returns the hosts whose access rules differ between `routes` and the one-line routes in `text`.
+
+    Only hosts that occur in both are compared. If the text is not valid, the result is empty.
+    """
     try:
         written = {route.host: access_rule_words(route) for route in parse_routes(text) if not route.path}
     except ValueError:
@@ -65,7 +75,11 @@ def hosts_with_other_access_rules(routes: Iterable[Route], text: str) -> list[st
 
 
 def _check_bare_words(text: str) -> None:
-    """Refuses a word that would start another route by mistake, and so take the access rules away from its host."""
+    """Raises ValueError for a word without ``key=`` that was probably meant as an option or a further value.
+
+    Such a word would be read as the host of a new route. The access rules after it would then apply to that route, and
+    leave the intended host open.
+    """
     has_access_rules = any(word.partition("=")[0] in _ACCESS_RULE_KEYS for word in split_words(text))
     for comma, word in re.findall(r"(,\s*)?([^\s,]+)", text)[1:]:
         if word in _OPTIONS:
@@ -86,7 +100,8 @@ def _set_option(route: Route, option: RouteOption, text: str) -> None:
         raise ValueError(f"{option.name} is empty: give it a value, or remove it to open the host")
     if option.closes_host and not isinstance(option.syntax, ListOf) and option.texts(route):
         raise ValueError(f"{route.host} has {option.name} twice: remove one")
-    if option.syntax is SECRET and (":" in text or "/" in text):  # it may be a password, so it is not repeated
+    # The text may be a password, so the message must not quote it.
+    if option.syntax is SECRET and (":" in text or "/" in text):
         raise ValueError(f"{option.name} takes the name of {option.help}: see orch secret create --help")
     try:
         option.store(route, option.syntax.parse(text))

@@ -1,4 +1,7 @@
-"""The options of a route, one row each. Stack files, flags, labels, plans, exports and help all follow from it."""
+"""The table of route options, with the key, field, syntax and help text of each.
+
+Stack files, flags, labels, deploy plans, exports and help are all derived from this table.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ class _MaxAge(Syntax):
     metavar = "true|false|DURATION"
 
     def parse(self, text: str) -> int | None:
-        if text.isalpha() and text.lower() in TRUE_WORDS | FALSE_WORDS:  # 0 is a duration
+        if text.isalpha() and text.lower() in TRUE_WORDS | FALSE_WORDS:  # "0" is a duration, not false
             return _YEAR_S if text.lower() in TRUE_WORDS else None
         try:
             seconds, rest = divmod(parse_duration_ms(text), 1000)
@@ -53,27 +56,31 @@ class _MaxAge(Syntax):
 
 
 class ListOf(Syntax):
-    """A list in a file. On one line, the key is repeated for each item."""
+    """The syntax of a route option with several values.
+
+    A stack file has a YAML list. In the one-line syntax of flags and labels, the key is repeated for each item.
+    """
 
     def __init__(self, metavar: str, parse: Callable[[str], str]) -> None:
         self.metavar = metavar
         self._parse = parse
 
     def parse(self, text: str) -> list[str]:
-        """Returns a list of one item."""
+        """Parses one value from the one-line syntax, and returns it as a list with a single item."""
         return [self._parse(text)]
 
     def read(self, mapping: YamlMapping, key: str) -> list[str]:
-        """Returns the valid items."""
+        """Reads the list under `key` in a stack file, and returns its valid items, parsed."""
         return mapping.each_parsed(key, self._parse)
 
 
-#: A key of the top-level ``secrets`` in a file, and a full name on one line.
+#: The syntax of a reference to a secret: a key of the top-level ``secrets`` in a stack file, or the secret's full name
+#: in a flag or label.
 SECRET: Final = Text("SECRET")
 
 
 class RouteOption(NamedTuple):
-    """A row of `ROUTE_OPTIONS`."""
+    """The definition of one route option, such as ``sticky``: its key, protobuf field, syntax and help text."""
 
     name: str
     #: The dotted path of its field in `Route`.
@@ -83,20 +90,26 @@ class RouteOption(NamedTuple):
 
     @property
     def is_access_rule(self) -> bool:
-        """Whether it is one of the access rules."""
+        """Whether the option is one of the access rules, such as ``allow_ips``."""
         return self.field.startswith("access_rules.")
 
     @property
     def closes_host(self) -> bool:
-        """Whether it keeps clients out. An empty value must then not count as a missing one."""
+        """Whether the option restricts who may use the host, as all access rules except ``public_paths`` do.
+
+        An empty value of such an option is an error. Treating it as unset would leave the host open.
+        """
         return self.is_access_rule and self.field != "access_rules.public_paths"
 
     def locate(self, route: Route) -> tuple[Any, str]:
-        """Returns the message that has the field, and the field's name."""
+        """Returns (message, field name) for this option's field, which is in `route` or in its access rules."""
         return route.access_rules if self.is_access_rule else route, self.field.removeprefix("access_rules.")
 
     def store(self, route: Route, value: Any) -> None:
-        """Sets the field to a value from its `Syntax`, or adds to its list. None changes nothing."""
+        """Stores a parsed value of this option in a route.
+
+        A list is appended to the existing values, and a path is appended to the route's path. None changes nothing.
+        """
         parent, name = self.locate(route)
         if isinstance(value, list):
             for item in value:
@@ -105,7 +118,7 @@ class RouteOption(NamedTuple):
             setattr(parent, name, route.path + value if name == "path" else value)
 
     def texts(self, route: Route) -> list[str]:
-        """Returns its values as a flag has them. There are none if it is not set."""
+        """Returns this option's values in a route, formatted as in a flag. The list is empty if it is not set."""
         parent, name = self.locate(route)
         value = next((value for field, value in parent.ListFields() if field.name == name), None)
         if value is None:
@@ -160,7 +173,7 @@ _ROWS: Final = (
     ),
     RouteOption("hsts", "hsts_s", _MaxAge(), "how long browsers use only HTTPS for the host; true is one year"),
 )
-#: The rows by name. A route also has its ``host``.
+#: The route options by name. ``host`` is also a key of a route, but is not listed here.
 ROUTE_OPTIONS: Final = {row.name: row for row in _ROWS}
 
 

@@ -1,4 +1,4 @@
-"""Reads the hosts, paths and ports of routes as users write them in stack files, flags and labels."""
+"""Parses the hosts, paths and ports of routes as users write them in stack files, flags and labels."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def parse_address(text: str) -> tuple[str, str]:
     if match := re.fullmatch(r"[^:]+:(\d+)", name):
         raise ValueError(f"routes are served on ports 80 and 443; set the route's port to {match[1]} for the tasks")
     labels = unicodedata.normalize("NFKC", name).lower().removesuffix(".").split(".")
-    # The idna codec follows the standard of 2003, which turns some names into others, such as ß into ss.
+    # Python's idna codec is not used, because it follows IDNA 2003, which turns some names into others, such as ß into
+    # ss.
     host = ".".join(label if label.isascii() else f"xn--{label.encode('punycode').decode()}" for label in labels)
     if not is_valid_host(host):
         raise ValueError("a host is a DNS name such as shop.example.com, of letters, digits, hyphens and dots")
@@ -28,7 +29,11 @@ def parse_address(text: str) -> tuple[str, str]:
 
 
 def parse_host(text: str) -> str:
-    """Like `parse_address`, for a host without a path."""
+    """Parses a route's host name, which may be written as a URL, and returns it normalised.
+
+    Raises:
+        ValueError: the host is not valid, or is followed by a path.
+    """
     host, path = parse_address(text)
     if path:
         raise ValueError("expected a host without a path")
@@ -36,7 +41,11 @@ def parse_host(text: str) -> str:
 
 
 def parse_path(text: str) -> str:
-    """Returns a path with a slash before each segment. Raises ValueError if it is not valid."""
+    """Normalises a route's path to a form such as ``/api/v1``, without a trailing slash. The root becomes "".
+
+    Raises:
+        ValueError: the path is not valid.
+    """
     path = f"/{text.strip().strip('/')}".rstrip("/")
     if not is_valid_path(path):
         raise ValueError("a path such as /api has letters, digits and -._~ between slashes, and covers all below it")
@@ -44,12 +53,15 @@ def parse_path(text: str) -> str:
 
 
 def tcp_targets(ports: Iterable[PortConfig]) -> set[int]:
-    """Returns the tasks' side of the published TCP ports."""
+    """Returns the container ports (target ports) of the published TCP ports."""
     return {port.target_port for port in ports if port.protocol in (0, PORT_PROTOCOL_TCP)}
 
 
 def tcp_ports(exposed: Iterable[str]) -> set[int]:
-    """Returns the TCP ports among entries of ``expose`` or ``EXPOSE``, such as ``80/tcp`` and ``8000-8010``."""
+    """Returns the TCP ports in entries of ``expose`` or ``EXPOSE``, such as ``80/tcp``.
+
+    A range such as ``8000-8010`` contributes only its first and last port.
+    """
     found: set[int] = set()
     for entry in exposed:
         if match := re.fullmatch(r"(?i)([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/tcp)?", entry.strip()):

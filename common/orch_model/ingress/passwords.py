@@ -1,4 +1,7 @@
-"""Reads the secret that a route names in ``basic_auth``. No message repeats any of its content."""
+"""Parses the password file for basic auth, which is the secret that a route names in ``basic_auth``.
+
+Error messages never quote any of the file's content.
+"""
 
 from __future__ import annotations
 
@@ -8,19 +11,20 @@ from typing import Final
 
 from orch_proto import defaults
 
-#: What htpasswd and crypt(3) write.
+#: Matches the password hashes that htpasswd and crypt(3) write.
 _HASH: Final = re.compile(r"\$\$?(apr1|1|2[abxy]?|5|6|7|g?y|argon2(id|i|d))\$.*\$.{20}|\{S?SHA\}.{28}")
-#: RFC 7617, section 2, forbids them.
+#: Control characters, which RFC 7617, section 2, forbids in names and passwords.
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 
 def parse_passwords(data: bytes) -> list[bytes]:
-    """Returns each ``NAME:PASSWORD`` as a client sends it. Empty lines and those that start with # are skipped.
+    """Parses a basic auth password file, and returns each ``NAME:PASSWORD`` pair as a client would send it.
 
-    A password may have colons. A name may have several passwords, so that one can be replaced without a gap.
+    Empty lines and lines that start with # are skipped. A password may contain colons. A name may have several
+    passwords, so that a password can be rotated without downtime.
 
     Raises:
-        ValueError: a line is not valid, or there are none or too many.
+        ValueError: a line is not valid, or the file has no passwords or too many.
     """
     lines = data.removeprefix(codecs.BOM_UTF8).splitlines()
     if len(lines) > defaults.BASIC_AUTH_LINES:

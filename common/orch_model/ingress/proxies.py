@@ -1,4 +1,4 @@
-"""The settings for the proxies and balancers in front of a cluster."""
+"""Reads and validates the settings for trusted proxies and load balancers in front of a cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ def proxy_names(config: IngressConfig) -> list[str]:
 
 
 def proxy_protocol_sources(config: IngressConfig) -> list[str]:
-    """Returns the ranges that send a PROXY header, including the trusted ranges that lie within those."""
+    """Returns the address ranges whose connections start with a PROXY protocol header.
+
+    These are the configured sources and the trusted proxy ranges within them, or all trusted proxies if no sources are
+    configured. The list is empty if the PROXY protocol is off.
+    """
     if not config.proxy_protocol:
         return []
     sources = config.proxy_protocol_sources
@@ -29,14 +33,20 @@ def proxy_protocol_sources(config: IngressConfig) -> list[str]:
 
 
 def former_balancers(before: IngressConfig, after: IngressConfig) -> list[str]:
-    """Returns the ranges that a change leaves trusted, although they no longer send a PROXY header."""
+    """Returns the address ranges that no longer send a PROXY header after a change, but are still trusted.
+
+    If such a load balancer passes TCP through, its clients can forge their addresses, so the user is warned.
+    """
     sources = proxy_protocol_sources(before)
     trusted = {*within(sources, after.trusted_proxies), *within(after.trusted_proxies, sources)}
     return sorted(trusted.difference(within(trusted, proxy_protocol_sources(after))))
 
 
 def within(texts: Iterable[str], ranges: Iterable[str]) -> Iterator[str]:
-    """Yields the addresses and ranges that one of `ranges` contains. Anything else in either list is ignored."""
+    """Yields the addresses and CIDR ranges in `texts` that lie within one of `ranges`.
+
+    Entries of either list that are not addresses or ranges are ignored.
+    """
     outer = [ip_network(text) for text in ranges if _is_address_range(text)]
     for text in filter(_is_address_range, texts):
         inner = ip_network(text)
@@ -56,7 +66,7 @@ def _is_address_range(text: str) -> bool:
 
 
 def proxy_problems(config: IngressConfig) -> Iterator[str]:
-    """Yields the problems with the trusted proxies and the PROXY protocol."""
+    """Yields an error message for each invalid setting of the trusted proxies and the PROXY protocol."""
     for text in config.trusted_proxies:
         if not _is_address_range(text):
             yield f"the trusted proxy {text!r} is not an address, a range such as 192.0.2.0/24, or network:NAME"

@@ -1,4 +1,7 @@
-"""The secrets that routes name: certificates and passwords. No task gets them."""
+"""Finds the secrets that routes refer to: TLS certificates and basic auth passwords.
+
+A route's reference does not give the secret to any task.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,11 @@ from orch_proto.types_pb2 import AccessRules, Route
 
 
 class RouteSecret(NamedTuple):
-    """A route's reference to a secret. Its fields are ``option`` and ``option_id``."""
+    """A route's reference to a secret, through which the secret's name and ID can be read and changed.
+
+    `parent` is the route or its access rules. `option` is the name of the field with the secret's name, such as
+    ``certificate``, and the field with the suffix ``_id`` has the secret's ID.
+    """
 
     parent: Route | AccessRules
     option: str
@@ -23,17 +30,17 @@ class RouteSecret(NamedTuple):
 
     @property
     def id(self) -> str:
-        """The ID of the secret, or an empty string before admission."""
+        """The ID of the secret, or an empty string until admission has resolved the name."""
         return str(getattr(self.parent, f"{self.option}_id"))
 
     def refer_to(self, name: str, secret_id: str) -> None:
-        """Edits the route."""
+        """Points the reference at a secret, by writing the secret's name and ID into the route in place."""
         setattr(self.parent, self.option, name)
         setattr(self.parent, f"{self.option}_id", secret_id)
 
 
 def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:
-    """Yields the references that routes have."""
+    """Yields a reference for each certificate secret and basic auth secret that the routes use."""
     for route in routes:
         if route.certificate or route.certificate_id:
             yield RouteSecret(route, "certificate")
@@ -42,6 +49,6 @@ def route_secrets(routes: Iterable[Route]) -> Iterator[RouteSecret]:
 
 
 def route_with_secret(stack: StackSpec, secret: str) -> str:
-    """Returns the name of a stack's first route that names a secret, or an empty string."""
+    """Returns the name of the first route in a stack that uses the named secret, or an empty string."""
     routes = (route for service in stack.services for route in service.endpoint.routes)
     return next((route_name(route) for route in routes for use in route_secrets([route]) if use.name == secret), "")

@@ -1,7 +1,10 @@
-"""Reads the routes and published ports of a service. `orch_manager.releases.routes_and_ports` has the rules.
+"""Reads which routes and published ports a service has, including during a release that changes them.
 
-A service *declares* those in its spec. It *claims* these and those that it keeps from before, and no other owner can
-take them. It *serves* those that it claims, unless they are pending because another service of its stack serves them.
+A service *declares* the routes and ports in its spec. It *claims* these plus any that it keeps from an earlier
+revision, and no other owner can take what it claims. It *serves* what it claims, except for routes and ports that are
+*pending*, because another service of its stack serves them at present.
+
+`orch_manager.releases.routes_and_ports` has the rules that change this state.
 """
 
 from __future__ import annotations
@@ -15,27 +18,33 @@ from orch_proto.types_pb2 import PortConfig, Route
 
 
 def port_name(port: PortConfig) -> str:
-    """Returns a name such as "8080/tcp". All addresses on which a service publishes it have the same target."""
+    """Returns the name of a published port, such as "8080/tcp".
+
+    The name omits the host address, because a service's port has the same target on all addresses.
+    """
     return f"{port.published_port}/{protocol_name(port.protocol)}"
 
 
 def port_kind(port: PortConfig) -> tuple[int, int, int, str]:
-    """Returns the key that identifies a dynamic port across updates."""
+    """Returns a key that identifies a dynamically numbered published port across updates of its service.
+
+    The key is (target port, protocol, publish mode, host address).
+    """
     return port.target_port, port.protocol, port.mode, port.host_ip
 
 
 def routes_among(routes_and_ports: Iterable[RouteOrPort]) -> list[Route]:
-    """Returns only the routes."""
+    """Returns the routes in a mixed list of routes and published ports."""
     return [each.route for each in routes_and_ports if each.HasField("route")]
 
 
 def ports_among(routes_and_ports: Iterable[RouteOrPort]) -> list[PortConfig]:
-    """Returns only the published ports."""
+    """Returns the published ports in a mixed list of routes and published ports."""
     return [each.port for each in routes_and_ports if each.HasField("port")]
 
 
 def claimed_routes(service: Service) -> list[Route]:
-    """Returns the routes that a service declares or keeps."""
+    """Returns the routes in a service's spec, plus those that it still keeps from an earlier revision."""
     declared = service.spec.endpoint.routes
     if not service.routes_and_ports:
         return list(declared)
@@ -44,12 +53,16 @@ def claimed_routes(service: Service) -> list[Route]:
 
 
 def claims_route_to_tasks(service: Service) -> bool:
-    """Returns whether a service claims a route that is not a redirect."""
+    """Returns whether a service has a route, declared or kept from an earlier revision, that is not a redirect."""
     return any(not route.redirect for route in claimed_routes(service))
 
 
 def served_routes(service: Service) -> list[Route]:
-    """Returns the routes that lead to a service now."""
+    """Returns the routes whose requests currently go to a service.
+
+    Routes that another service of the stack serves at present are left out. A service that is being deleted serves
+    none.
+    """
     if service.pending_delete:
         return []
     elsewhere = set(map(route_name, routes_among(each for each in service.routes_and_ports if each.is_pending)))
@@ -57,24 +70,30 @@ def served_routes(service: Service) -> list[Route]:
 
 
 def claimed_ports(service: Service) -> list[PortConfig]:
-    """Returns the ports that a service has, keeps or asks for. A port may occur more than once."""
+    """Returns all published ports that a service claims: allocated, kept from an earlier revision, or in its spec.
+
+    A port may occur more than once.
+    """
     return [*service.endpoint.ports, *ports_among(service.routes_and_ports), *service.spec.endpoint.ports]
 
 
 def pending_ports(service: Service) -> list[PortConfig]:
-    """Returns the ports that a service claims, and that another one serves."""
+    """Returns the published ports that a service claims, but that another service of its stack serves at present."""
     return ports_among(each for each in service.routes_and_ports if each.is_pending)
 
 
 def served_ports(service: Service) -> list[PortConfig]:
-    """Returns the published ports that lead to a service now."""
+    """Returns the published ports whose connections currently go to a service."""
     listed = set(map(host_port_of, ports_among(service.routes_and_ports)))
     others = [port for port in service.endpoint.ports if host_port_of(port) not in listed]
     return others + ports_among(each for each in service.routes_and_ports if not each.is_pending)
 
 
 def numbered_ports(service: Service, declared: Iterable[PortConfig]) -> list[PortConfig]:
-    """Returns the ports of one of a service's revisions, the dynamic ones with the numbers that they still have."""
+    """Returns the published ports that a revision of a service declares, with dynamic port numbers filled in.
+
+    A dynamic port gets the number that the service still has for it, and is left out if there is none.
+    """
     declared = list(declared)
     fixed = set(map(host_port_of, declared))
     dynamic: dict[object, list[PortConfig]] = {}

@@ -1,4 +1,7 @@
-"""What a service's routes, canary and idle time must satisfy, and which hosts a team's domain covers."""
+"""Validates a service's routes, and its settings for canaries, autoscaling and scaling to zero.
+
+The module also decides which hosts a team's domain covers.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,10 @@ def _is_one_host(host: str) -> bool:
 
 
 def unknown_port(route: Route, candidates: Collection[int], source: str) -> str:
-    """Explains that a route needs a port, because `source` does not have exactly one."""
+    """Returns the error message for a route that needs an explicit port, because none could be inferred.
+
+    `candidates` are the ports found in `source`, such as the service or its image. There are none or several.
+    """
     ports = sorted(candidates)
     listed = ", ".join(map(str, ports[:10])) + (" and more" if len(ports) > 10 else "")
     found = f"{source} has the ports {listed}" if ports else f"{source} declares none"
@@ -67,7 +73,10 @@ def unknown_port(route: Route, candidates: Collection[int], source: str) -> str:
 
 
 def mismatches(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yields the key below ``x-orch`` and the problem of each setting that does not fit the rest of the service."""
+    """Yields (key below ``x-orch``, error message) for each setting that conflicts with the rest of a service.
+
+    An example is a job with routes.
+    """
     problems = {
         "routes": _routes_problem(spec),
         "healthcheck": port_check_problem(spec.task.container),
@@ -145,5 +154,8 @@ def _canary_problem(spec: ServiceSpec) -> str:
 
 
 def domain_covers(domain: str, host: str) -> bool:
-    """Returns whether a host is the domain, or is at any depth below a domain that starts with ``*.``."""
+    """Returns whether a team's domain covers a host.
+
+    ``*.example.com`` covers all hosts at any depth below example.com. Any other domain covers only itself.
+    """
     return host.endswith(domain[1:]) if is_wildcard(domain) else host == domain

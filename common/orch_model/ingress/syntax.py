@@ -1,7 +1,7 @@
-"""Valid hosts and paths of routes.
+"""The syntax of the hosts and paths of routes.
 
-Managers and nodes both check them, because they end up in HAProxy's runtime commands, where a semicolon or a newline
-starts another command.
+Managers and nodes both validate hosts and paths, because they end up in HAProxy's runtime commands, where a semicolon
+or a newline would inject another command.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _HOST: Final = re.compile(r"(\*\.)?([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z](
 _HOST_LENGTH: Final = 253
 #: The unreserved characters of RFC 3986, section 2.3. A segment is not made of dots alone.
 _PATH: Final = re.compile(r"(/(?!\.+(/|$))[-._~A-Za-z0-9]+)*")
-#: Names for which no public CA issues certificates (RFC 6761, and ICANN's name for private use).
+#: The top-level domains for which no public CA issues certificates (RFC 6761, and ICANN's name for private use).
 LOCAL_DOMAINS: Final = ("localhost", "test", "internal")
 #: Precedes a host in the name of its DNS challenge (RFC 8555, section 8.4).
 CHALLENGE_PREFIX: Final = "_acme-challenge."
@@ -33,22 +33,22 @@ def is_valid_path(path: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Returns whether a host stands for every name one label below it."""
+    """Returns whether a host is a wildcard such as ``*.example.com``, which matches exactly one further label."""
     return host.startswith("*.")
 
 
 def wildcard_of(host: str) -> str:
-    """Returns the wildcard that stands for a host."""
+    """Returns the wildcard that matches a host: ``*.example.com`` for ``shop.example.com``."""
     return f"*.{host.partition('.')[2]}"
 
 
 def serves(name: str, host: str) -> bool:
-    """Returns whether a name in a route or a certificate is the host, or its wildcard."""
+    """Returns whether `name`, from a route or a certificate, matches a host either exactly or as its wildcard."""
     return name in (host, wildcard_of(host))
 
 
 def is_local_host(host: str) -> bool:
-    """Returns whether only the local CA can sign for a host."""
+    """Returns whether a host is under .localhost, .test or .internal, where only the local CA can sign for it."""
     return host.rpartition(".")[2] in LOCAL_DOMAINS
 
 

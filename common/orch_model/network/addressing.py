@@ -8,7 +8,10 @@ from orch_proto import defaults
 
 
 def data_path_ports(port: int) -> tuple[int, int]:
-    """Returns the VXLAN port and the WireGuard port that follows it. 0 selects the default."""
+    """Returns the cluster's (VXLAN port, WireGuard port) for a data-path port setting.
+
+    WireGuard uses the port after the VXLAN port. A `port` of 0 selects the default.
+    """
     plain = port or defaults.DATA_PATH_PORT
     return plain, plain + 1
 

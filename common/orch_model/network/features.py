@@ -1,8 +1,8 @@
 """Network options, and the node features that a network requires.
 
-The plan, the allocator and the scheduler share these rules. Networks and nodes use the same feature names: ``macvlan``,
-``ipvlan`` and ``wireguard`` for kernel support, and ``link:eth0`` for an interface. A node with ``link:eth0`` and
-``vlan`` also satisfies ``link:eth0.10``, because VLAN interfaces are created on demand.
+The deploy plan, the allocator and the scheduler share these rules. Networks and nodes use the same feature names:
+``macvlan``, ``ipvlan`` and ``wireguard`` for kernel support, and ``link:eth0`` for an interface. A node with
+``link:eth0`` and ``vlan`` also satisfies ``link:eth0.10``, because VLAN interfaces are created on demand.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ ENCRYPTED_OPTION: Final = "encrypted"
 
 
 def asks_for_encryption(value: str) -> bool:
-    """Returns whether the option's value enables encryption. Unlike in Docker, "false" and "0" disable it."""
+    """Returns whether a value of the network driver option ``encrypted`` enables encryption.
+
+    Every value does, except "false" and "0". In Docker, those two enable it as well.
+    """
     return value.lower() not in ("false", "0")
 
 
@@ -67,7 +70,7 @@ def split_vlan(link: str) -> tuple[str, int]:
 
 
 def _has(need: str, features: Collection[str]) -> bool:
-    if need in features or need == CLOUD_METADATA:  # The latter is a privilege.
+    if need in features or need == CLOUD_METADATA:  # cloud-metadata is a privilege, not a node feature.
         return True
     base, vlan = split_vlan(need.removeprefix(LINK))
     is_vlan_link = need.startswith(LINK) and vlan > 0

@@ -1,4 +1,7 @@
-"""The routes in a node's description: the address ranges that its host uses, which networks must not hide."""
+"""Summarises the IP routes of a node's host, so that orch's networks can avoid the address ranges in use.
+
+Each node reports its routes in its description. A network whose subnet overlapped such a route would hide it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,8 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node
 
 Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
-#: By IP version. Broader routes act as default routes, such as a VPN's 0.0.0.0/1 or fd00::/8, and cannot be avoided.
+#: The shortest prefix length that counts, by IP version. Broader routes act as default routes, such as a VPN's
+#: 0.0.0.0/1 or fd00::/8, and cannot be avoided.
 _SHORTEST_PREFIX: Final = {4: 8, 6: 9}
 
 
@@ -29,7 +33,10 @@ def _outermost(routes: Iterable[Subnet]) -> list[Subnet]:
 
 
 def summarize(routes: Iterable[Subnet]) -> list[str]:
-    """Returns at most `defaults.NODE_ROUTES` sorted prefixes that cover all relevant routes."""
+    """Condenses a host's IP routes into at most `defaults.NODE_ROUTES` sorted prefixes that cover them.
+
+    Link-local, loopback, multicast and very broad routes are left out.
+    """
     prefixes = _outermost(filter(_is_relevant, routes))
     while len(prefixes) > defaults.NODE_ROUTES:
         # Widen the most specific routes first. Prefix lengths of the two families are compared as fractions.
@@ -42,7 +49,7 @@ def summarize(routes: Iterable[Subnet]) -> list[str]:
 
 
 def nodes_by_route(nodes: Iterable[Node]) -> dict[Subnet, list[str]]:
-    """Returns the host names of the nodes that report each route. Invalid entries are ignored."""
+    """Maps each IP route that nodes report to the host names of those nodes. Invalid entries are ignored."""
     reported: dict[str, list[str]] = {}
     for node in nodes:
         for text in node.description.routes[: defaults.NODE_ROUTES]:

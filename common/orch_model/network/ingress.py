@@ -1,7 +1,7 @@
-"""The network of the services that name none. See decision 49.
+"""The ``ingress`` network, which is joined by the services that specify no network. See decision 49.
 
-Its tasks answer on published ports and reach the outside, but not each other. The leader creates it for the first such
-task and removes it after the last one. No specification refers to it.
+Its tasks answer on published ports and can reach the outside, but not each other. The leader creates the network for
+the first such task and removes it after the last. No spec refers to it.
 """
 
 from __future__ import annotations
@@ -18,11 +18,15 @@ INGRESS_NAME: Final = "ingress"
 
 
 def ingress_network(network_id: str = "") -> Network:
-    """Returns the network before it has a subnet."""
+    """Returns a new `Network` object for the ``ingress`` network, with no subnet allocated yet."""
     return Network(id=network_id, spec=NetworkSpec(annotations=Annotations(name=INGRESS_NAME), ingress=True))
 
 
 def uses_ingress(spec: TaskSpec) -> bool:
-    """Returns whether a task joins the network. A standalone container without networks has been disconnected."""
+    """Returns whether a task joins the ``ingress`` network, because it specifies no network of its own.
+
+    Sidecars and tasks with the network mode host or none do not join. Neither does a standalone container, which has no
+    networks only if it has been disconnected.
+    """
     lacks_own_network = spec.container.namespaces.network in (HOST, NONE) or sidecar_target(spec)
     return not (spec.networks or lacks_own_network or spec.HasField("standalone"))

@@ -9,10 +9,14 @@ from orch_proto.objects_pb2 import Network
 
 
 def primary_network(networks: Iterable[Network | None], *, for_routes: bool) -> str:
-    """Returns the ID of the primary one of a task's networks, or an empty string. Among equals, it is the first.
+    """Chooses a task's primary network, to which its routes and published ports lead, and returns its ID.
 
-    Routes prefer an encrypted network, because their TLS ends at the proxy. Published ports alone do not, or every node
-    would need that network and WireGuard. A task without either is prepared for routes, which need no restart.
+    The result is empty if no network qualifies; macvlan and ipvlan networks never do. Among equally good networks, the
+    first wins.
+
+    With `for_routes`, an encrypted network is preferred, because TLS ends at the proxy. A task with only published
+    ports has no such preference, or every node would need that network and WireGuard. A task with neither is treated as
+    if it had routes, because adding a route does not restart it.
     """
 
     def rank(network: Network) -> tuple[bool, ...]:

@@ -31,7 +31,7 @@ def is_interface_name(host_ip: str) -> bool:
 
 
 def is_wildcard(host_ip: str) -> bool:
-    """Returns whether `host_ip` stands for all addresses, or for all of one family."""
+    """Returns whether `host_ip` means all addresses, or all addresses of one family."""
     return host_ip in ("", _ANY_IPV4, _ANY_IPV6)
 
 
@@ -45,13 +45,14 @@ def _family(host_ip: str) -> str:
 
 
 class PortIndex:
-    """Ports with their owners. Finds a clash in constant time, however many ports and addresses there are.
+    """An index of published host ports and their owners, which finds conflicts in constant time.
 
-    Two ports of one protocol and number clash if their addresses may overlap. An interface may have any address.
+    Two ports with the same protocol and number conflict if their addresses may overlap. A port that is bound to an
+    interface name may have any address.
     """
 
     def __init__(self) -> None:
-        #: Owners, by protocol and number, family, and address.
+        #: The owners, nested by (protocol, number), address family and address. The innermost dict is an ordered set.
         self._owners: dict[tuple[int, int], dict[str, dict[str, dict[str, None]]]] = {}
 
     def add(self, port: HostPort, owner: str) -> None:
@@ -62,8 +63,8 @@ class PortIndex:
         addresses.setdefault(address, {})[owner] = None
 
     def discard(self, port: HostPort, owner: str) -> None:
-        """Undoes `add`. An unknown port or owner is ignored."""
-        self.add(port, owner)  # Now every level exists, even for an unknown port.
+        """Removes an owner's port from the index. An unknown port or owner is ignored."""
+        self.add(port, owner)  # Adding first makes every level of the index exist, even for an unknown port.
         address, protocol, number = port
         family = _family(address)
         families = self._owners[protocol, number]
@@ -77,7 +78,7 @@ class PortIndex:
             del self._owners[protocol, number]
 
     def clashes(self, port: HostPort) -> Iterator[str]:
-        """Yields the owners of the ports that cannot be on the same node as this one."""
+        """Yields the owners of the indexed ports that would conflict with `port` on the same node."""
         address, protocol, number = port
         for family, addresses in self._owners.get((protocol, number), {}).items():
             own = _family(address)
@@ -89,28 +90,31 @@ class PortIndex:
                     yield from owners
             elif family == own:
                 yield from addresses.get(address, ())
-                yield from addresses.get(family, ())  # A family is named after its wildcard address.
+                yield from addresses.get(family, ())  # A family's key is also its wildcard address.
 
 
 class ClusterPorts:
-    """The published ports of all services. Two host-mode ports never conflict here: they can use different nodes."""
+    """An index of the published ports of all services, for finding cluster-wide conflicts.
+
+    Two host-mode ports never conflict here, because their tasks can run on different nodes.
+    """
 
     def __init__(self) -> None:
         self._ingress, self._host = PortIndex(), PortIndex()
 
     def add(self, ports: Iterable[PortConfig], owner: str) -> None:
-        """Records the ports of an owner, except those without a number."""
+        """Adds an owner's published ports to the index, except dynamic ports that have no number yet."""
         for port in ports:
             if port.published_port:
                 self._index_of(port).add(host_port_of(port), owner)
 
     def discard(self, ports: Iterable[PortConfig], owner: str) -> None:
-        """Undoes `add`."""
+        """Removes an owner's published ports from the index."""
         for port in ports:
             self._index_of(port).discard(host_port_of(port), owner)
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
-        """Returns the owner of a conflicting port, or an empty string."""
+        """Returns an owner, other than `besides`, whose published port conflicts with `port`, or an empty string."""
         indexes = (self._ingress,) if port.mode == PUBLISH_MODE_HOST else (self._ingress, self._host)
         for index in indexes:
             for owner in index.clashes(host_port_of(port)):

@@ -1,1 +1,4 @@
-"""The limits of every field of every request: their kinds, their names, and the check that applies them."""
+"""The size and range limits on every field of every API request.
+
+`kinds` defines the kinds of limit, `named` the limits that fields refer to, and `check` applies them.
+"""

@@ -1,6 +1,6 @@
-"""Checks a message against the limits of its fields, in time that is linear in its size.
+"""Checks a protobuf message against the request limits of its fields, in time that is linear in its size.
 
-The checks are generators that yield None every millisecond or so. A server lets other calls run at those points.
+The checks are generators that yield None every millisecond or so, which lets a server run other calls in between.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ _VALUES_PER_STEP: Final = 2000
 _VARINT: Final = 0
 _LENGTH_PREFIXED: Final = 2
 _FIXED_BYTES: Final = {1: 8, 5: 4}
-#: The messages that users know by name.
+#: The spec messages of the objects that users know by name, each with the word for its kind.
 _OBJECTS: Final = {f"{kind.title()}Spec": kind for kind in ("service", "network", "secret", "config", "volume")}
-#: gRPC defines this field, so it has none of our options.
+#: The limits of fields that gRPC defines, and that therefore cannot declare a limit in our options.
 _FOREIGN_LIMITS: Final = {"grpc.health.v1.HealthCheckRequest.service": named.NAME}
-#: How a message was reached: the place of its parent, the parent, the field, and the index in a list.
+#: Where a value is nested: (the place of its parent, the parent message, the field, the index in a list).
 _Place = tuple[Any, Any, Any, int | None]
 
 
 class Violation(NamedTuple):
-    """A value outside its limit."""
+    """A value in a request that is outside its field's limit, with where it is and why it is refused."""
 
-    #: For example "service shop_web". Empty if the value is not part of such an object.
+    #: The object that contains the value, such as "service shop_web". Empty if the value is not part of such an object.
     owner: str
-    #: For example "deploy.restart_policy.delay" or "volumes[2].target".
+    #: The value's key in a stack file, such as "deploy.restart_policy.delay" or "volumes[2].target".
     key: str
-    #: For example "has 300 characters, but the limit is 255".
+    #: Why the value is refused, such as "has 300 characters, but the limit is 255".
     reason: str
 
     def __str__(self) -> str:
-        """Returns a sentence without a full stop."""
+        """Returns the violation as an error message, without a full stop."""
         return f"{self.owner}: {self.key} {self.reason}" if self.owner else f"{self.key} {self.reason}"
 
 
 class _Rule(NamedTuple):
-    """How to check one field."""
+    """The request limits of one protobuf field: on its number of entries, and on each value."""
 
     many: Many | None
     #: The limit of the value or of each entry. None for messages and booleans.
@@ -55,10 +55,10 @@ class _Rule(NamedTuple):
 
 @cache
 def rule_of(field: Any) -> _Rule:
-    """Returns how to check a field.
+    """Returns the request limits of a protobuf field, read from its options.
 
     Raises:
-        LookupError: the field does not declare a limit that it needs.
+        LookupError: the field does not declare a limit that fits its type.
     """
     limit = _declared_limit(field)
     many = limit if isinstance(limit, Many) else None
@@ -96,12 +96,15 @@ def _number(digits_or_name: str) -> int:
 
 
 def violations(message: Message) -> Iterator[Violation]:
-    """Yields the values of a message that are outside their limits."""
+    """Yields a `Violation` for each value in a message, at any depth, that is outside its request limit."""
     return filter(None, check_in_steps(message))
 
 
 def check_in_steps(message: Message) -> Iterator[Violation | None]:
-    """Yields the values that are outside their limits. The entries of a list that is too long are not visited."""
+    """Yields a `Violation` for each value in a message that is outside its limit, and None at regular intervals.
+
+    At each None, the caller can let other work run. The entries of a list that is too long are not checked.
+    """
     pending: list[tuple[Any, _Place | None]] = [(message, None)]
     work = 0
     while pending:
@@ -160,10 +163,10 @@ def _violation(place: _Place | None, reason: str) -> Violation:
 
 
 def count_in_steps(data: bytes, descriptor: Any) -> Iterator[Violation | None]:
-    """Checks the number of values in an encoded message.
+    """Yields a `Violation` if an encoded message has too many values, and None at intervals while counting.
 
-    Parsing cannot be interrupted, and 20 MiB of empty messages take a second and 750 MiB. So this reads only the tags
-    and lengths of the encoding (protobuf.dev/programming-guides/encoding) before the parser runs.
+    This runs before parsing, because parsing cannot be interrupted, and 20 MiB of empty messages take a second and 750
+    MiB. It reads only the tags and lengths of the encoding (protobuf.dev/programming-guides/encoding).
 
     Raises:
         DecodeError: the encoding is not valid.
@@ -173,7 +176,7 @@ def count_in_steps(data: bytes, descriptor: Any) -> Iterator[Violation | None]:
     position = 0
     count = 0
     next_pause = _VALUES_PER_STEP
-    enclosing = [(len(data), descriptor)]  # the end and the type of each message around the position
+    enclosing = [(len(data), descriptor)]  # (end offset, type) of each message that contains the position
     while position < len(data):
         while position >= enclosing[-1][0]:
             enclosing.pop()
@@ -204,7 +207,7 @@ def count_in_steps(data: bytes, descriptor: Any) -> Iterator[Violation | None]:
 
 
 def _varint(data: bytes, position: int) -> tuple[int, int]:
-    """Returns the number at a position, and the position after it."""
+    """Decodes the protobuf varint at `position`, and returns its value and the position after it."""
     value = 0
     for offset, byte in enumerate(data[position : position + 10]):
         value |= (byte & 0x7F) << 7 * offset

@@ -1,4 +1,7 @@
-"""The kinds of limit that a field can have. Each says why a value is outside it, without quoting text."""
+"""The kinds of request limit that a field can have, such as a numeric range or a maximum length.
+
+Each kind can say why a value is refused, and never quotes a refused text.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +21,22 @@ def _in_largest_unit(value: float, units: tuple[tuple[int, str], ...], smallest:
 
 
 def as_duration(value_ms: float) -> str:
-    """Formats a duration as in a stack file, without rounding."""
+    """Formats milliseconds as a duration in a stack file, in the largest unit that needs no rounding."""
     return _in_largest_unit(value_ms, _DURATIONS, "s")
 
 
 def as_size(value_bytes: float) -> str:
-    """Returns a size without rounding."""
+    """Formats a number of bytes in the largest unit that needs no rounding, such as "64 MiB"."""
     return _in_largest_unit(value_bytes, _SIZES, " bytes")
 
 
 def as_cpus(nano_cpus: float) -> str:
-    """Returns a number of CPUs."""
+    """Formats nano-CPUs as a decimal number of CPUs, such as "0.5"."""
     return f"{nano_cpus / 1e9:.9f}".rstrip("0").rstrip(".")
 
 
 class Number(NamedTuple):
-    """A number from `least` to `most`, both included."""
+    """The limit of a numeric field: a value from `least` to `most`, inclusive."""
 
     least: float
     most: float
@@ -43,7 +46,7 @@ class Number(NamedTuple):
     special: tuple[int, ...] = ()
 
     def refusal_reason(self, value: float) -> str:
-        """Returns why a value is refused, or an empty string. NaN is in no range."""
+        """Returns why a number is outside the range, or an empty string if it is allowed. NaN is always refused."""
         if self.least <= value <= self.most or value in self.special:
             return ""
         limit = f"at most {self.show(self.most)}" if value > self.most else f"at least {self.show(self.least)}"
@@ -51,12 +54,15 @@ class Number(NamedTuple):
 
 
 class Text(NamedTuple):
-    """A string of up to `most` characters. NUL is refused, because the kernel would end the string there."""
+    """The limit of a string field: at most `most` characters.
+
+    NUL characters are refused too, because the kernel would end the string there.
+    """
 
     most: int
 
     def refusal_reason(self, value: str) -> str:
-        """Returns why a value is refused, or an empty string."""
+        """Returns why a string is refused (it is too long or contains NUL), or an empty string if it is allowed."""
         if len(value) > self.most:
             limit = self.most if self.most % (1 << 20) else as_size(self.most)
             return f"has {len(value)} characters, but the limit is {limit}"
@@ -64,34 +70,40 @@ class Text(NamedTuple):
 
 
 class Name(NamedTuple):
-    """A name that has a syntax. The pattern must match to the end, and limit the length."""
+    """The limit of a name field: the value must match a pattern.
+
+    The pattern must be anchored at the end, and must limit the length.
+    """
 
     pattern: re.Pattern[str]
 
     def refusal_reason(self, value: str) -> str:
-        """Returns why a value is refused, or an empty string."""
+        """Returns an error phrase if a name does not match the pattern, or an empty string if it does."""
         return "" if self.pattern.match(value) else "is not a valid name"
 
 
 class Data(NamedTuple):
-    """Up to `most` bytes or characters of any kind."""
+    """The limit of a field with arbitrary content: at most `most` bytes or characters."""
 
     most: int
 
     def refusal_reason(self, value: str | bytes) -> str:
-        """Returns why a value is refused, or an empty string."""
+        """Returns an error phrase if a value is too long, or an empty string if it is allowed."""
         if len(value) <= self.most:
             return ""
         return f"has {len(value)} {'bytes' if isinstance(value, bytes) else 'characters'}, but the limit is {self.most}"
 
 
 class Choice(NamedTuple):
-    """The values of an enum. A field does not declare these, because the enum's definition does."""
+    """The limit of an enum field: the value must be one that the enum defines.
+
+    Fields do not declare this limit, because it is derived from the enum's definition.
+    """
 
     values: frozenset[int]
 
     def refusal_reason(self, value: int) -> str:
-        """Returns why a value is refused, or an empty string."""
+        """Returns an error phrase if the enum does not define a value, or an empty string if it does."""
         return "" if value in self.values else f"has the unknown value {value}"
 
 
@@ -99,18 +111,21 @@ Scalar = Number | Text | Name | Data | Choice
 
 
 class Many(NamedTuple):
-    """A list or map of up to `most` entries."""
+    """The limit of a list or map field: at most `most` entries, with optional limits on keys and values."""
 
     most: int
     #: The limit of each value. Messages and enums need none.
     each: Scalar | None = None
     #: The limit of each key of a map.
     key: Scalar | None = None
-    #: Returns the name of an entry, if each must have one of its own.
+    #: Returns the name of an entry. If it is set, every entry must have a unique, non-empty name.
     name_of: Callable[[Any], str] | None = None
 
     def refusal_reason(self, entries: Collection[Any]) -> str:
-        """Returns why a list or map is refused as a whole, or an empty string."""
+        """Returns why a list or map has too many entries or invalid names, or an empty string if it is allowed.
+
+        The individual keys and values are not checked here.
+        """
         if len(entries) > self.most:
             return f"has {len(entries)} entries, but the limit is {self.most}"
         if self.name_of and len(set(map(self.name_of, entries)) - {""}) < len(entries):

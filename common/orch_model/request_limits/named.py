@@ -1,4 +1,4 @@
-"""The limits that fields name in their options. See orch_proto/options.proto."""
+"""The named request limits that protobuf fields refer to in their options. See orch_proto/options.proto."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_support.units import MAX_INT64, MAX_UINT32, format_share
 
 WORD: Final = Text(128)  # IDs, keywords and addresses
 NAME: Final = Text(255)
-REFERENCE: Final = Text(1024)  # to an object or an image
+REFERENCE: Final = Text(1024)  # a reference to an object or an image
 PATH: Final = Text(4096)  # PATH_MAX
 PRIVILEGE: Final = Text(4096 + 16)  # a kind and a path
 SEARCHED: Final = Text(1024)
@@ -27,7 +27,7 @@ VALUES: Final = Many(defaults.LIST_ENTRIES, Text(defaults.SPEC_BYTES))  # argume
 
 COUNT: Final = Number(0, 10**12)
 COUNT_OR_ALL: Final = Number(-MAX_INT64 - 1, COUNT.most)  # negative for all
-#: Leaves room to count on in an unsigned field.
+#: A serial number. The limit leaves room to keep incrementing it in an unsigned field.
 SERIAL: Final = Number(0, MAX_INT64)
 INT32: Final = Number(-(2**31), 2**31 - 1)
 UINT32: Final = Number(0, MAX_UINT32)
@@ -36,7 +36,7 @@ DURATION: Final = Number(0, defaults.DURATION_MAX_MS, as_duration)
 TIME: Final = Number(-(10**14), 10**14)  # Unix milliseconds, within 3,000 years
 SIZE: Final = Number(0, defaults.SIZE_MAX_BYTES, as_size)
 PORT: Final = Number(0, 65_535)
-CELLS: Final = Number(0, 65_535)  # of a terminal
+CELLS: Final = Number(0, 65_535)  # the rows or columns of a terminal
 SIGNAL: Final = Number(0, 64)
 FILE_MODE: Final = Number(0, 0o7777, lambda mode: f"0{int(mode):o}")
 RATIO: Final = Number(0, 1)
@@ -44,7 +44,7 @@ REPLICAS: Final = Number(0, defaults.MAX_REPLICAS)
 REMAINDER: Final = Number(0, 999_999)
 HEALTH_PERIOD: Final = Number(defaults.HEALTH_MIN_MS, defaults.DURATION_MAX_MS, as_duration, special=(0,))
 
-# What the kernel and the runtime accept.
+# The ranges that the kernel and the runtime accept.
 CPUS: Final = Number(defaults.MIN_NANO_CPUS, 10**15, as_cpus, special=(0,))
 MEMORY: Final = Number(defaults.MIN_MEMORY_BYTES, defaults.SIZE_MAX_BYTES, as_size, special=(0,))
 PIDS: Final = Number(0, 1 << 22)  # PID_MAX_LIMIT
@@ -76,13 +76,13 @@ CONFIG: Final = Data(defaults.CONFIG_BYTES - 1)
 USAGE_SAMPLES: Final = Data(4 * defaults.USAGE_STEPS)
 SESSION_TOKENS: Final = Many(2 * defaults.WEB_UI_SESSIONS, WORD)
 
-# The leader looks up each volume that a node names, so it accepts only what a disk can have.
+# The leader looks up each volume that a node reports, so it accepts only names that a volume on disk can have.
 VOLUME: Final = Name(VOLUME_NAME)
 VOLUME_NAMES: Final = Many(defaults.REQUEST_VALUES, VOLUME, name_of=str)
 VOLUMES: Final = Many(defaults.REQUEST_VALUES, name_of=attrgetter("name"))
 
-# A node quotes what it finds in images, containers and registries. Refusing that would let a user end the node's
-# session, so these limits are only those of a message.
+# Limits for values that a node passes on from images, containers and registries. Refusing such a value would let a user
+# end the node's session, so only the limits of a whole message apply.
 QUOTED: Final = Data(defaults.REQUEST_BYTES)
 MEASURED: Final = Number(-MAX_INT64 - 1, MAX_INT64)
 FOUND: Final = Many(defaults.REQUEST_VALUES)

@@ -14,22 +14,25 @@ _CPU_PERIOD_US: Final = 100_000
 
 
 def tolerance(config: AutoscaleConfig) -> float:
-    """Returns the share by which the usage may differ from the target without a change."""
+    """Returns the fraction by which usage may differ from the autoscaling target before replicas change."""
     return config.tolerance if config.HasField("tolerance") else defaults.AUTOSCALE_TOLERANCE_PERCENT / 100
 
 
 def scale_down_delay_ms(config: AutoscaleConfig) -> int:
-    """Returns how long fewer replicas must have been enough before some are stopped."""
+    """Returns how long the autoscaler must have found fewer replicas sufficient before it scales down."""
     return config.scale_down_delay_ms or defaults.AUTOSCALE_SCALE_DOWN_DELAY_MS
 
 
 def clamped(config: AutoscaleConfig, replicas: int) -> int:
-    """Returns the nearest count from `min` to `max`."""
+    """Clamps a replica count to the autoscaler's range from `min` to `max`."""
     return max(config.min_replicas, min(config.max_replicas, replicas))
 
 
 def set_autoscaled(service: Service, replicas: int, reason: str) -> None:
-    """Changes the count of an editable service, and records why. It makes no new revision."""
+    """Sets a service's replica count in place on behalf of the autoscaler, and records the reason.
+
+    The service must be an editable copy. The change does not create a new revision.
+    """
     if replicas != service.spec.mode.replicated.replicas:
         service.spec.mode.replicated.replicas = replicas
         service.autoscale.changes += 1
@@ -37,7 +40,7 @@ def set_autoscaled(service: Service, replicas: int, reason: str) -> None:
 
 
 def was_autoscaled(old: Service, new: Service) -> bool:
-    """Returns whether `set_autoscaled` has changed a service."""
+    """Returns whether the autoscaler changed a service's replica count between its `old` and `new` state."""
     return new.autoscale.changes > old.autoscale.changes
 
 
@@ -47,7 +50,10 @@ def _cpu_limit(task: TaskSpec) -> float:
 
 
 def cpu_basis(task: TaskSpec) -> tuple[float, str]:
-    """Returns the cores that a CPU target is a share of, and their name."""
+    """Returns the number of cores that the autoscaler's CPU target is relative to, and a phrase for them.
+
+    That is the task's CPU reservation, or else its CPU limit, or else one core.
+    """
     if reserved := task.resources.reservations.nano_cpus / 1e9:
         return reserved, "its CPU reservation"
     if limit := _cpu_limit(task):

@@ -13,18 +13,24 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def has_canary(service: Service) -> bool:
-    """Returns whether the update of a service waits at its canaries, which may have failed."""
+    """Returns whether a service's update is in its canary stage: its canaries are starting or await promotion.
+
+    The canaries may have failed.
+    """
     return service.update_status.canary in (types.CANARY_STAGE_STARTING, types.CANARY_STAGE_WAITING)
 
 
 def awaits_promotion(service: Service) -> bool:
-    """Returns whether the canaries of a service have started, and nothing has paused their update."""
+    """Returns whether a service's canaries have started and wait to be promoted, with the update not paused."""
     status = service.update_status
     return status.canary == types.CANARY_STAGE_WAITING and status.state == types.UPDATE_STATE_UPDATING
 
 
 def promotion_refusal(service: Service) -> str:
-    """Returns why the canaries of a service can only be promoted by force. Empty if they are well, or it has none."""
+    """Returns why a service's canaries cannot be promoted without force, such as that a canary has failed.
+
+    The result is empty if the canaries are healthy, or if the service has none.
+    """
     if not has_canary(service):
         return ""
     if fails_requests(service):
@@ -43,7 +49,11 @@ def is_canary(task: Task, service: Service) -> bool:
 
 
 def exclusive_volume(spec: ServiceSpec) -> str:
-    """Returns a volume that two tasks of one replica must not share. With start-first, the user allows that."""
+    """Returns a writable local volume that a replica's old and new task must not use at the same time.
+
+    The result is empty if there is no such volume, or if the update order is start-first, with which the user allows
+    the overlap.
+    """
     return "" if spec.update.order == types.UPDATE_ORDER_START_FIRST else written_volume(spec)
 
 
@@ -57,12 +67,16 @@ def written_sources(spec: ServiceSpec) -> set[str]:
     """Returns the named volumes of any kind, and the paths on the host, that a service's tasks can write to."""
     kinds = types.MOUNT_TYPE_VOLUME, types.MOUNT_TYPE_BIND
     mounts = (mount for mount in spec.task.container.mounts if mount.type in kinds and not mount.read_only)
-    # A socket, such as Docker's, holds no data. Only its name can tell a manager that it is one.
+    # A socket, such as Docker's, contains no data. A manager can recognise a socket only by its name.
     return {posixpath.normpath(mount.source) for mount in mounts if mount.source and not mount.source.endswith(".sock")}
 
 
 def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
-    """Returns the number of canaries, and whether they run in addition to the replicas instead of replacing some."""
+    """Returns (number of canaries, whether they are extra tasks) for a service with `replicas` replicas.
+
+    Canaries normally replace some of the replicas. They run in addition to the replicas if they would otherwise replace
+    all of them, unless a volume or a host port rules that out.
+    """
     spec = service.spec
     wanted = max(1, spec.canary.replicas)
     has_host_port = any(port.mode == types.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint.ports)
@@ -74,5 +88,5 @@ def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
 
 
 def next_steps(name: str) -> str:
-    """Returns what a user can do about the canaries of a service."""
+    """Returns advice with the commands that promote or roll back the canaries of the named service."""
     return f"continue with `orch rollout promote {name}`, or return with `orch service rollback {name}`"

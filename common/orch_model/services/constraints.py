@@ -28,7 +28,7 @@ class ConstraintSyntaxError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """One condition on a node."""
+    """A parsed placement constraint, such as `node.role == manager`."""
 
     key: str
     equal: bool
@@ -129,7 +129,10 @@ def first_violated(texts: tuple[str, ...], node: Node) -> str:
 
 
 def unmet_reason(texts: tuple[str, ...], nodes: Iterable[Node]) -> str:
-    """Names the constraints that together rule out all nodes. Returns an empty string if a node meets them."""
+    """Returns a message that names the placement constraints which together rule out all nodes.
+
+    The result is empty if any node meets all the constraints.
+    """
     violated = {first_violated(texts, node) for node in nodes}
     if not violated or "" in violated:
         return ""

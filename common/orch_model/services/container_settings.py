@@ -1,4 +1,4 @@
-"""The syntax of container settings that a spec holds as text.
+"""Validates the container settings that a spec stores as text, such as signals, capabilities and log options.
 
 Admission applies these rules, so that a node never rejects an accepted service because it cannot parse a setting.
 """
@@ -43,7 +43,7 @@ NAMESPACED_SYSCTL: Final = re.compile(
     r"(?:net|fs\.mqueue)(?:\.[A-Za-z0-9_-]+)+"
     r"|kernel\.(?:shm(?:all|max|mni|_rmid_forced)|msg(?:max|mnb|mni)|sem|domainname|hostname)"
 )
-#: The options of a tmpfs without a value. Others, such as ``bind``, would make it a different kind of mount.
+#: The tmpfs options that take no value. Other flags, such as ``bind``, would make it a different kind of mount.
 TMPFS_FLAGS: Final = frozenset(
     [
         "ro", "rw", "noexec", "exec", "nosuid", "suid", "nodev", "dev", "sync", "async", "dirsync", "noatime", "atime",
@@ -64,7 +64,7 @@ TMPFS_VALUES: Final = {
 HOSTNAME: Final = re.compile(r"[!-~]+")
 #: Numbers and ranges of CPUs, such as ``0-3,7``.
 CPUSET: Final = re.compile(r"[0-9]{1,4}(-[0-9]{1,4})?(,[0-9]{1,4}(-[0-9]{1,4})?)*")
-#: The address in an extra host entry that stands for the node's own.
+#: The special address in an extra host entry that means the node's own address.
 HOST_GATEWAY: Final = "host-gateway"
 #: Where a secret with a relative target is mounted.
 SECRETS_DIRECTORY: Final = "/run/secrets"
@@ -72,9 +72,10 @@ LOG_DRIVERS: Final = ("json-file", "local", "journald", "none")
 SUPPORTED_LOG_OPTIONS: Final = "only max-size and max-file are supported, and tag for journald"
 #: The values of a log option that select the default.
 UNSET_LOG_OPTION: Final = ("", "-1")
-#: A log may have this many files of any size.
+#: The number of log files that is always allowed, however small they are.
 _FEW_LOG_FILES: Final = 10
-#: The signals of Linux, from number 1 (signal(7)). The `signal` module has the client's, which may run macOS.
+#: The standard signals of Linux, from number 1 (signal(7)). Python's `signal` module is not used, because it has the
+#: numbers of the client's system, which may be macOS.
 _STANDARD_SIGNALS: Final = (
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
     "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
@@ -105,9 +106,10 @@ def is_supported_log_option(driver: str, option: str) -> bool:
 
 
 def log_limits(driver: LogDriver, automatic_files: int = defaults.LOG_MAX_FILES) -> tuple[int, int] | None:
-    """Returns the size of a log file in bytes and the number of files, or None if the task keeps no log.
+    """Returns (maximum size of a log file in bytes, number of files) for a task's log rotation.
 
-    Both are changed to fit the limits of a node. `automatic_files` applies if neither is set.
+    The result is None if the log driver is ``none``. Both values are reduced, if necessary, to fit a node's limits.
+    `automatic_files` is the number of files if neither ``max-size`` nor ``max-file`` is set.
 
     Raises:
         ValueError: the driver or an option is not valid.
@@ -133,13 +135,15 @@ def log_limits(driver: LogDriver, automatic_files: int = defaults.LOG_MAX_FILES)
             raise ValueError(f"log option max-file {count!r} is not valid: use a number such as 3")
         files = min(int(count), defaults.LOG_FILES_LIMIT)
     total_bytes = min(size_bytes * files, defaults.LOG_TOTAL_BYTES)
-    # Each rotation renames every file while the node's other tasks wait. This allows one rename for each KiB.
+    # Each rotation renames every file while the node's other tasks wait, so allow at most one rename per KiB of log.
     files = min(files, max(_FEW_LOG_FILES, math.isqrt(total_bytes // 1024)))
     return total_bytes // files, files
 
 
 def tmpfs_option(option: str) -> str:
-    """Returns an option of a tmpfs mount in the kernel's notation, which lacks sizes such as ``10mb`` and ``1.5g``.
+    """Validates one option of a tmpfs mount, and returns it in the kernel's notation.
+
+    Sizes such as ``10mb`` and ``1.5g``, which the kernel does not accept, are converted to bytes.
 
     Raises:
         ValueError: a tmpfs has no such option, or its value is not valid.
@@ -153,7 +157,7 @@ def tmpfs_option(option: str) -> str:
 
 
 def setting_problems(task: TaskSpec) -> Iterator[str]:
-    """Yields a problem for each setting that no node could apply."""
+    """Yields an error message for each setting of a task that is invalid, so that no node could apply it."""
     try:
         log_limits(task.log_driver)
     except ValueError as error:
@@ -213,7 +217,10 @@ def _address_problems(container: ContainerSpec) -> Iterator[str]:
 
 
 def seccomp_problem(profile: str | bytes) -> str:
-    """Returns why a text is not a seccomp profile in Docker's format, or an empty string. Nodes check its rules."""
+    """Returns why a text is not a seccomp profile in Docker's format, or an empty string.
+
+    Only the JSON syntax and the default action are checked here. Nodes check the profile's rules.
+    """
     try:
         parsed = json.loads(profile)
     except (ValueError, RecursionError) as error:

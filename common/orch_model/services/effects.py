@@ -1,4 +1,7 @@
-"""What a change to a service's spec means, according to the `(effect)` of its fields in orch_proto/options.proto."""
+"""Compares two specs of a service, and classifies each difference by its effect, such as replacing tasks.
+
+Each field declares its effect with the option `(effect)`; see orch_proto/options.proto.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,14 @@ from orch_proto.options_pb2 import (
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Platform
 
-#: The effects of the fields that do not roll. They apply at once, to whichever tasks serve.
+#: The effects of *settings*: fields that apply at once to whichever tasks are serving, without a rollout.
 SETTINGS: Final = frozenset((EFFECT_SETTING, EFFECT_TUNING))
-#: The effects of all that a task needs in order to serve.
+#: The effects of the fields that belong to a revision, which is everything that a task needs in order to serve.
 REVISION: Final = frozenset(Effect.values()) - SETTINGS
 _NEW_TASKS: Final = frozenset((EFFECT_REPLACES, EFFECT_RESIZES))
 _TASK_SPEC_EFFECTS: Final = REVISION - {EFFECT_IN_PLACE, EFFECT_REROUTES}
-#: A restart leaves nothing to undo, and neither does learning the platforms of an image.
+#: The fields whose change leaves nothing for a rollback to undo: a forced restart, and the platforms learnt from an
+#: image.
 _NOT_LASTING: Final = ("task.force_update", "task.image_platforms")
 _PLATFORMS: Final = "task.placement.platforms"
 
@@ -44,12 +48,12 @@ def _declared(descriptor: Any, prefix: str = "") -> Iterator[tuple[str, Effect.V
         yield path, effect
 
 
-#: Divides a spec into parts that have one effect each, by paths such as "task.resources.limits".
+#: The effect of each part of a spec, by a dotted path such as "task.resources.limits". The parts do not overlap.
 EFFECTS: Final[Mapping[str, Effect.ValueType]] = dict(_declared(ServiceSpec.DESCRIPTOR))
 
 
 def changes(old: ServiceSpec, new: ServiceSpec) -> dict[str, Effect.ValueType]:
-    """Returns the parts in which two specs differ, with their effects."""
+    """Returns the parts in which two service specs differ, as a map from dotted field path to its effect."""
     found = {path: effect for path, effect in EFFECTS.items() if _value(old, path) != _value(new, path)}
     if _image_selectors(old) != _image_selectors(new):
         found[_PLATFORMS] = EFFECT_REPLACES
@@ -65,48 +69,64 @@ def _value(spec: ServiceSpec, path: str) -> object:
     parent, name = _locate(spec, path)
     value = getattr(parent, name)
     if isinstance(value, Message) and EFFECTS[path] != EFFECT_REPLACES:
-        return value  # clients differ in whether they send an empty placement, for example, or none
+        # Treat absent as empty, because clients differ in whether they send an empty placement, for example, or none.
+        return value
     is_absent = parent.DESCRIPTOR.fields_by_name[name].has_presence and not parent.HasField(name)
     return None if is_absent else value
 
 
 def _image_selectors(spec: ServiceSpec) -> list[Platform]:
-    """Returns the platforms if they also select the image from a multi-platform index."""
+    """Returns a service's placement platforms if they also choose its image from a multi-platform index.
+
+    Otherwise the list is empty. A change to such platforms needs new tasks.
+    """
     return list(spec.task.placement.platforms) if "@" in spec.task.container.image_digest else []
 
 
 def lasting_effects(old: ServiceSpec, new: ServiceSpec) -> set[Effect.ValueType]:
-    """Returns the effects of a change, except those that leave nothing to undo."""
+    """Returns the effects of the differences between two service specs that a rollback could undo.
+
+    A forced restart and newly learnt image platforms are ignored.
+    """
     return {effect for path, effect in changes(old, new).items() if path not in _NOT_LASTING}
 
 
 def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether tasks created from `old` are outdated under `new`, wherever they run."""
+    """Returns whether a spec change makes all existing tasks outdated, so they must be replaced or resized.
+
+    A change of placement does not count, because it affects only the tasks on some nodes.
+    """
     return not _NEW_TASKS.isdisjoint(changes(old, new).values())
 
 
 def replaces_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether tasks created from `old` need more than new limits to match `new`."""
+    """Returns whether a spec change requires tasks to be replaced, rather than only resized in place."""
     return EFFECT_REPLACES in changes(old, new).values()
 
 
 def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether tasks created from `old` only need new resource limits to match `new`."""
+    """Returns whether a spec change requires existing tasks to get new resource limits, but not to be replaced."""
     return _NEW_TASKS.intersection(changes(old, new).values()) == {EFFECT_RESIZES}
 
 
 def is_same_task_spec(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether two specs run the same tasks in the same places. A restart changes nothing about that."""
+    """Returns whether two service specs describe the same tasks, with the same limits and placement.
+
+    A forced restart does not count as a difference.
+    """
     return _TASK_SPEC_EFFECTS.isdisjoint(lasting_effects(old, new))
 
 
 def is_only_tuned(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether two specs differ in nothing but tuning and restarts."""
+    """Returns whether two service specs differ only in forced restarts and in tuning fields, if at all.
+
+    Tuning fields (`EFFECT_TUNING`) apply at once, and do not count as a step for a stack's rollback.
+    """
     return lasting_effects(old, new) <= {EFFECT_TUNING}
 
 
 def copy_field(source: Message, target: Message, path: str) -> None:
-    """Gives `target` the value that `source` has at a dotted path, or its absence."""
+    """Copies the field at a dotted path from `source` to `target`. If `source` lacks the field, it is cleared."""
     origin, name = _locate(source, path)
     parent, _ = _locate(target, path)
     parent.ClearField(name)

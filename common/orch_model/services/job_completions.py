@@ -1,4 +1,4 @@
-"""Counts a job's completions: the state of its current run, derived from its tasks.
+"""Derives the progress of a job's current run from its tasks, by counting the completed slots.
 
 Every run has its own ``spec_version``, so the tasks of earlier runs never count.
 """
@@ -17,16 +17,16 @@ from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_COMPLETE, TASK_
 
 
 class SlotState(enum.Enum):
-    """The state of a slot with at least one task in this run."""
+    """The state of one slot of a job that has had at least one task in the current run."""
 
     ACTIVE = "active"  # a task runs or is about to
     RETRY = "retry"  # the last task did not complete, and the restart policy allows another
     COMPLETED = "completed"
-    FAILED = "failed"  # permanently
+    FAILED = "failed"  # it has failed, and will not be retried
 
 
 class JobSlot(NamedTuple):
-    """One of the completions that a job needs."""
+    """One slot of a job's run, which is one of the completions that the job needs, with its state and tasks."""
 
     state: SlotState
     #: The task that determines the state.
@@ -41,14 +41,17 @@ def is_active(task: Task) -> bool:
 
 
 def is_attempt(task: Task) -> bool:
-    """Returns whether a task counts for its job. One that was withdrawn before it could start does not."""
+    """Returns whether a task counts as an attempt of its job. A task withdrawn before it could start does not."""
     if is_active(task) or task.status.state in restart.EXIT_STATES:
         return True
     return task.status.state >= TASK_STATE_ASSIGNED and not task.is_provisional
 
 
 def current_run(service: Service, tasks: Iterable[Task]) -> dict[Slot, JobSlot]:
-    """Returns the slots that the job's current run has started, given all tasks of the job."""
+    """Returns the state of each slot that a job's current run has started, by slot.
+
+    `tasks` are all tasks of the job; those of earlier runs are ignored.
+    """
     by_slot: dict[Slot, list[Task]] = {}
     for task in tasks:
         if task.spec_version == service.spec_version and is_attempt(task):
@@ -62,7 +65,10 @@ def count_slots(service: Service, tasks: Iterable[Task]) -> Counter[SlotState]:
 
 
 def retry_decision(task: Task, attempts: Sequence[Task]) -> restart.RestartDecision:
-    """Applies the restart policy as of the task's exit, so that a failure stays final after ``window`` expires."""
+    """Decides whether a job's finished task is retried, by applying the restart policy at the time of its exit.
+
+    Using that time instead of the present keeps a failure final after the policy's ``window`` has passed.
+    """
     return restart.decide_restart(task, attempts, task.spec.restart, task.status.timestamp_unix_ms)
 
 

@@ -1,4 +1,4 @@
-"""The log option ``tag`` of the journald driver: a text with Docker's placeholders."""
+"""Validates and expands the journald log driver's ``tag`` option, which may contain Docker's placeholders."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _LONGEST: Final = 255
 
 
 def tag_problem(tag: str) -> str:
-    """Returns why a tag is not valid, or an empty string."""
+    """Returns why a value of the log option ``tag`` is not valid, or an empty string."""
     if "{{" in _PLACEHOLDER.sub("", tag):
         return f"log option tag has an unknown placeholder: use {', '.join(f'{{{{.{name}}}}}' for name in TAG_FIELDS)}"
     is_valid = len(tag) <= _LONGEST and tag.isprintable()
@@ -20,5 +20,8 @@ def tag_problem(tag: str) -> str:
 
 
 def expand_tag(tag: str, values: Mapping[str, str]) -> str:
-    """Replaces the placeholders with `values`, which has each of `TAG_FIELDS`. The default is the short ID."""
+    """Expands the placeholders in a log tag, such as ``{{.Name}}``. An empty tag becomes the short container ID.
+
+    `values` must have an entry for each of `TAG_FIELDS`.
+    """
     return _PLACEHOLDER.sub(lambda match: values[match[1]], tag or "{{.ID}}")

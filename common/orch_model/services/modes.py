@@ -16,7 +16,7 @@ Slot = int | str
 
 
 def slot_of(task: Task) -> Slot:
-    """Returns the task's slot."""
+    """Returns a task's slot: its replica number, or its node's ID in a global service."""
     return task.slot or task.node_id
 
 
@@ -42,7 +42,10 @@ def is_stopped(service: Service) -> bool:
 
 
 def is_dormant(service: Service) -> bool:
-    """Returns whether the service is idle or stopped, and so gets its tasks back without a change to its spec."""
+    """Returns whether a service is stopped, or has been scaled to zero for lack of requests.
+
+    In both cases it gets its tasks back without a change to its spec.
+    """
     return bool(service.idle_since_unix_ms) or is_stopped(service)
 
 
@@ -79,9 +82,12 @@ def concurrent_tasks(spec: ServiceSpec) -> int:
 
 
 def most_tasks(spec: ServiceSpec) -> int:
-    """Like `concurrent_tasks`, at the size to which a service can grow without another request."""
+    """Returns the most tasks that a replicated service or job can run at once without a change by the user.
+
+    For an autoscaled service that is its maximum, and otherwise it is `concurrent_tasks`.
+    """
     is_scaled_to_zero = spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
-    if is_scaled_to_zero:  # the autoscaler leaves it at 0
+    if is_scaled_to_zero:  # the autoscaler leaves such a service at 0
         return 0
     return spec.autoscale.max_replicas or concurrent_tasks(spec)
 
@@ -92,13 +98,13 @@ def monitor_ms(config: UpdateConfig) -> int:
 
 
 def progress_deadline_ms(config: UpdateConfig) -> int:
-    """Returns how long a new task may take to run."""
+    """Returns how long a new task may take to start running before the update counts it as overdue."""
     is_set = config.HasField("progress_deadline_ms")
     return config.progress_deadline_ms if is_set else defaults.UPDATE_PROGRESS_DEADLINE_MS
 
 
 def is_standalone(item: Service | Task) -> bool:
-    """Returns whether a service or task represents a container outside any service."""
+    """Returns whether a service or task represents a standalone container, as `orch run` or `docker run` starts."""
     return (item.spec if isinstance(item, Task) else item.spec.task).HasField("standalone")
 
 

@@ -1,8 +1,8 @@
-"""Pods: services that run in the network namespace of another service. See docs/decisions/0089-pods.md.
+"""Rules for pods: groups of services that share one network namespace. See docs/decisions/0089-pods.md.
 
 A *sidecar* has ``network_mode: service:NAME``. The service that it names is its *target*, which is in the same stack.
-The pod's *main service* is the member that shares nobody's network. It has the networks, ports, routes and replica
-count of the pod, and its tasks (the *main tasks*) decide where the pod runs.
+The pod's *main service* is the member that has no target. It has the networks, ports, routes and replica count of the
+pod, and its tasks (the *main tasks*) decide where the pod runs.
 
 The target is usually the main service, and messages for users call it that. The two differ in a chain, where a sidecar
 names another sidecar. A sidecar's task names the task of its target in `target_task_id`.
@@ -23,31 +23,37 @@ TOO_LARGE: Final = f"a pod has at most {defaults.POD_SERVICES} services: put som
 
 
 def sidecar_target(task: TaskSpec) -> str:
-    """Returns the full name of the service whose network a task shares, or an empty string."""
+    """Returns the full name of the service whose network namespace a sidecar joins, or "" if it is no sidecar."""
     mode = task.container.namespaces.network
     return mode.removeprefix(SERVICE_PREFIX) if mode.startswith(SERVICE_PREFIX) else ""
 
 
 def keeps_sidecar_target(service: Service) -> bool:
-    """Returns whether the previous revision of a service has the same target, so that it can replace this one."""
+    """Returns whether a service's latest and previous revisions join the same service's network, or none.
+
+    Only then can a task of the previous revision take the place of a task of the latest.
+    """
     return sidecar_target(service.spec.task) == sidecar_target(service.previous.spec.task)
 
 
 def pod_revision(revision: Service | Revision) -> int:
-    """Returns the number that a revision shares with those of the other members that run beside it."""
+    """Returns a revision's pod revision number, which the revisions of all members that run together share."""
     return revision.spec.task.pod_revision
 
 
 def is_pod_release(service: Service) -> bool:
-    """Returns whether the latest revision of a service has come with one for each member of its pod."""
+    """Returns whether a service's latest revision was released together with the other members of its pod.
+
+    That is the case if its pod revision number differs from that of the previous revision.
+    """
     return service.HasField("previous") and pod_revision(service) != pod_revision(service.previous)
 
 
 def target_chain(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[str]:
-    """Returns the names of a sidecar's target, of that service's target and so on, up to the pod's main service.
+    """Returns the chain of services whose network a sidecar joins, from its target up to the pod's main service.
 
-    `specs` has the stack's services by name. The list ends with a name that is missing there, or that closes a cycle,
-    or once it is too long for a pod.
+    `specs` has the stack's services by name. The list of names ends early at a name that is missing from `specs`, at a
+    name that closes a cycle, or once it is too long for a pod.
     """
     names: list[str] = []
     while len(names) < defaults.POD_SERVICES:
@@ -60,14 +66,17 @@ def target_chain(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> list[st
 
 
 def replacement_reason(task: Task) -> str:
-    """Returns why a sidecar has asked for the pod of this main task to be replaced, or an empty string."""
+    """Returns a message if a pod's main task is being replaced because a sidecar needs that, or else ""."""
     if not task.replaced_for:
         return ""
     return f"{task.replaced_for}, which is in its pod, needs a new revision or another node"
 
 
 def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yields each setting that a sidecar cannot have: its key in a stack file, and the problem with advice."""
+    """Yields (stack file key, error message) for each setting of a sidecar that sidecars may not have.
+
+    Examples are ports and networks, which belong to the pod's main service.
+    """
     if not (target := sidecar_target(spec.task)):
         return
     container = spec.task.container
@@ -96,7 +105,10 @@ def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def sidecar_target_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) -> str:
-    """Returns why a sidecar cannot join its target, or an empty string. `specs` has the stack's services by name."""
+    """Returns why a sidecar cannot join the service that its ``network_mode`` names, or an empty string.
+
+    `specs` has the stack's services by name.
+    """
     name = sidecar_target(spec.task)
     if spec.annotations.name in target_chain(spec, specs):
         return "services cannot share each other's networks in a cycle: remove network_mode from one of them"
@@ -114,7 +126,7 @@ def sidecar_target_problem(spec: ServiceSpec, specs: Mapping[str, ServiceSpec]) 
 
 
 def count_problem(spec: ServiceSpec) -> str:
-    """Returns the message for a sidecar that asks for another replica count than its target has."""
+    """Returns the error message for a sidecar that asks for a different replica count than its target has."""
     target = sidecar_target(spec.task)
     return f"it has one task for each task of {target}, so it has no replica count of its own: scale {target} instead"
 

@@ -1,4 +1,4 @@
-"""The states of a task in a rebalance, and their wording."""
+"""The states of a task that a rebalance moves to another node, and their descriptions for users."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ _VERBS: Final = {QUEUED: "will move it", ABANDONED: "did not move it"}
 
 
 def is_moving(task: objects.Task) -> bool:
-    """Returns whether a live task has a part in an unfinished move."""
+    """Returns whether a live task takes part in an unfinished rebalance move.
+
+    The task may be queued to move, be leaving its node, or be the replacement on the new node.
+    """
     return task.move.state in (QUEUED, LEAVING, ARRIVING) and task.desired_state <= TASK_STATE_RUNNING
 
 
 def describe(move: objects.TaskMove) -> str:
-    """Says what a rebalance does with a task, and why."""
+    """Returns a sentence that says to which node a rebalance moves a task, and why."""
     return f"a rebalance {_VERBS.get(move.state, 'moves it')} to {move.node_name}, because {move.reason}"

@@ -1,4 +1,7 @@
-"""Which revisions of a service and which releases of a stack are successful, and can therefore be returned to."""
+"""Reads the state of rollouts and releases: which revisions of a service serve, and which have succeeded.
+
+Only a successful revision of a service, or a successful release of a stack, can be restored by a rollback.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ ROLLBACK_STATES: Final = (
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
 )
-#: The fields of a service in which the leader keeps its own records. A change to them is not an update.
+#: The fields of a service in which the leader keeps its own records. A change to them does not count as an update.
 RECORD_FIELDS: Final = (
     "rollout_phase",
     "evaluation",
@@ -42,59 +45,85 @@ _SUCCESSFUL: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
 
 
 def effective_config(service: Service) -> UpdateConfig:
-    """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
+    """Returns the settings that govern a service's rollout: the rollback config or the update config.
+
+    The rollback config applies while a rollback is unfinished.
+    """
     state = service.update_status.state
     is_rollback = state in ROLLBACK_STATES or (service.update_status.restores_release and _has_rollback_config(service))
     return service.spec.rollback if is_rollback and state in UNFINISHED else service.spec.update
 
 
 def _has_rollback_config(service: Service) -> bool:
-    """A monitor period alone does not count, because `orch deploy --monitor` gives one to every service."""
+    """Returns whether a service has a rollback config with more than a monitor period.
+
+    A monitor period alone does not count, because `orch deploy --monitor` gives one to every service.
+    """
     return any(field.name != "monitor_ms" for field, _ in service.spec.rollback.ListFields())
 
 
 def is_paused_by_failure(service: Service) -> bool:
-    """Returns whether the next deploy tries a paused update again. It does not undo a user's pause."""
+    """Returns whether a service's update or rollback was paused by a failure, rather than by a user.
+
+    The next deploy retries such an update, but does not undo a user's pause.
+    """
     return service.update_status.state in PAUSED and not service.update_status.paused_by
 
 
 def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
-    """Returns the revisions that can have or get tasks. Unlike `serving_specs`, also one that is being rolled back."""
+    """Returns the specs of a service's revisions that can have or get tasks, latest first.
+
+    The previous revision is included while a rollout is unfinished or waiting. Unlike `serving_specs`, this includes a
+    revision that is being rolled back.
+    """
     is_unfinished = service.update_status.state in UNFINISHED or is_waiting(service)
-    is_unfinished |= service.rolls_with_pod and has_fallback(service)  # a renamed main service has no update
+    # If a pod's main service was renamed, it has no update in progress, but the sidecar's previous revision still runs.
+    is_unfinished |= service.rolls_with_pod and has_fallback(service)
     return (service.spec, service.previous.spec) if is_unfinished and service.HasField("previous") else (service.spec,)
 
 
 def compared_revisions(service: Service) -> tuple[int, int]:
-    """Returns the numbers of the new and of the stable revision, as tasks and reports of requests have them."""
+    """Returns the `spec_version` of the new and of the stable revision, whose error rates are compared.
+
+    Tasks and request reports identify a revision by that number.
+    """
     return service.spec_version, service.previous.spec_version
 
 
 def has_new_revision(service: Service) -> bool:
-    """Returns whether an unfinished update tries a new revision in place of a successful one."""
+    """Returns whether a service has a running or paused update to a new revision, with a stable one to return to."""
     is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
     return is_updating and has_fallback(service) and not service.pending_delete
 
 
 def serving_specs(service: Service) -> tuple[ServiceSpec, ...]:
-    """Returns the latest revision, and the stable one until a new revision has replaced it."""
+    """Returns the specs of a service's revisions that serve traffic, latest first.
+
+    The stable revision is included until a new revision has fully replaced it.
+    """
     is_blocked = has_fallback(service) and is_waiting(service) and not service.pending_delete
     return (service.spec, service.previous.spec) if is_blocked or has_new_revision(service) else (service.spec,)
 
 
 def endpoint_mode(service: Service) -> EndpointMode.ValueType:
-    """Returns how a service's name resolves. Its virtual IPs stay while a revision that has them serves."""
+    """Returns whether a service's name resolves to a virtual IP, or directly to its tasks (DNS round robin).
+
+    The service keeps its virtual IPs as long as any serving revision uses them.
+    """
     is_direct = all(spec.endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR for spec in serving_specs(service))
     return EndpointMode.ENDPOINT_MODE_DNSRR if is_direct else EndpointMode.ENDPOINT_MODE_VIP
 
 
 def fails_requests(service: Service) -> bool:
-    """Returns whether the leader has failed the current revision for its answers to requests."""
+    """Returns whether error-rate analysis has marked a service's current revision as failed."""
     return service.evaluation.cause == CAUSE_FAILING_REQUESTS
 
 
 def request_failure(service: Service) -> str:
-    """Describes the requests that have failed the last update, also after its rollback. Empty if there are none."""
+    """Returns a message with the error counts for which a service's last update failed, or an empty string.
+
+    The message compares the new revision with the stable revision, and remains available after the rollback.
+    """
     if not service.evaluation.HasField("figures"):
         return ""
     figures = service.evaluation.figures
@@ -115,7 +144,7 @@ def is_in_release(service: Service) -> bool:
 
 
 def is_successful(release: StackRelease) -> bool:
-    """Returns whether a release of a stack has services, and all of them have worked."""
+    """Returns whether a release of a stack has succeeded. A release without services does not count."""
     return release.phase in _SUCCESSFUL and bool(release.spec.services)
 
 
@@ -125,7 +154,7 @@ def is_rollback(release: StackRelease) -> bool:
 
 
 def has_same_services(one: StackRelease, other: StackRelease) -> bool:
-    """Returns whether two releases have the same services, which differ at most in their tuning."""
+    """Returns whether two releases have the same services, differing at most in tuning fields and restarts."""
     return len(one.spec.services) == len(other.spec.services) and all(
         left.annotations.name == right.annotations.name and effects.is_only_tuned(left, right)
         for left, right in zip(one.spec.services, other.spec.services, strict=True)
@@ -133,7 +162,7 @@ def has_same_services(one: StackRelease, other: StackRelease) -> bool:
 
 
 def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[ServiceSpec]:
-    """Yields the specs that a rollback of one of these services or stacks can restore."""
+    """Yields every service spec that a rollback of any of the given services or stacks could restore."""
     yield from (service.previous.spec for service in services if can_roll_back(service) and not service.pending_delete)
     for stack in stacks:
         if stack.pending_delete:

@@ -24,11 +24,12 @@ from orch_proto.types_pb2 import (
     TaskStatus,
 )
 
-#: `Task.restart_count` has 32 bits, and a node can report any value.
+#: The limit of `Task.restart_count`, which has 32 bits. A node can report any value, so increments must be capped.
 _MAX_RESTART_COUNT = 2**32 - 1
 #: The most finished tasks that a slot keeps for its restart policy.
 _HISTORY_MAX = 100
-#: Any other state means an external interruption, which causes no restart delay and does not count as an attempt.
+#: The states of a task that has ended on its own. Any other final state means an external interruption, which causes no
+#: restart delay and does not count as an attempt.
 EXIT_STATES = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 
@@ -65,20 +66,26 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
 
 
 def history_needed(policy: RestartPolicy) -> int:
-    """Returns how many finished tasks a slot must keep, so that its attempts can be counted and evaluated."""
+    """Returns how many finished tasks each slot must keep so that a restart policy can be evaluated.
+
+    The history is needed to count attempts against ``max_attempts``, and to recognise periodic tasks.
+    """
     if policy.max_attempts:
         return min(policy.max_attempts + 1, _HISTORY_MAX)
-    # Only its last run tells a periodic task from one that has crashed.
+    # With a long restart delay, keep the last run, because only that tells a periodic task from a crashed task.
     return 1 if policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS else 0
 
 
 def has_outlasted_history(task: Task, policy: RestartPolicy) -> bool:
-    """Returns whether consecutive failures have reached a ``max_attempts`` that is too high to count in the history."""
+    """Returns whether a task has used up a ``max_attempts`` that is too high to count from the task history.
+
+    A slot keeps only a limited history, so the task's count of consecutive failures is used instead.
+    """
     return not policy.window_ms and _HISTORY_MAX <= policy.max_attempts <= task.restart_count
 
 
 def backoff_ms(policy: RestartPolicy, count: int) -> int:
-    """Returns the restart delay after `count` consecutive failures."""
+    """Returns the restart delay after `count` consecutive failures, with exponential backoff up to a maximum."""
     base = policy.delay_ms if policy.HasField("delay_ms") else defaults.RESTART_DELAY_MS
     ceiling = policy.max_delay_ms if policy.HasField("max_delay_ms") else max(base, defaults.RESTART_MAX_DELAY_MS)
     doublings = count - defaults.RESTART_BACKOFF_FREE
@@ -88,12 +95,15 @@ def backoff_ms(policy: RestartPolicy, count: int) -> int:
 
 
 def was_lost(task: Task) -> bool:
-    """Returns whether the node lost the task, for example in a power loss. That is not a failure of the process."""
+    """Returns whether a task ended because its node lost it, for example in a power cut.
+
+    That is not a failure of the task's process.
+    """
     return task.status.reason == FAILURE_REASON_LOST
 
 
 def stop_wait_ms(old: Task) -> int:
-    """Returns the longest time that a replacement waits for this task to stop."""
+    """Returns the longest time that a replacement task waits for the `old` task to stop."""
     return defaults.OLD_TASK_WAIT_MS + (fixed_stop_delay_ms(old) or 0) + old.spec.container.stop_grace_ms
 
 
@@ -148,7 +158,10 @@ def state_reason(task: Task) -> str:
 
 
 def error_without_output(status: TaskStatus) -> str:
-    """Returns a task's error for logs. The command and output of a hook or a health check may hold secrets."""
+    """Returns a task's error in a form that is safe to log.
+
+    The error of a hook or health check is replaced by a fixed text, because its command and output may contain secrets.
+    """
     if status.reason == FAILURE_REASON_HOOK:
         return "a hook failed"
     return "unhealthy" if status.reason == FAILURE_REASON_UNHEALTHY else status.error

@@ -1,7 +1,8 @@
-"""Reads the revisions of a service. No I/O. docs/decisions/0097-revisions.md has the model.
+"""Reads the revisions of a service, without I/O. docs/decisions/0097-revisions.md describes the model.
 
-A service keeps two: the *latest* in `Service.spec`, and the *previous* one. `Service.stable_revision` says which of
-them has last succeeded. Until that is the latest one, the latest one is called the *new revision*.
+A service stores two revisions: the *latest* in `Service.spec`, and the *previous* in `Service.previous`.
+`Service.stable_revision` says which of them last succeeded. Until the latest revision has succeeded, it is called the
+*new revision*.
 """
 
 from __future__ import annotations
@@ -10,50 +11,61 @@ from orch_model.services import effects
 from orch_model.services.modes import is_job
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, WAIT_REASON_DATA, Revision, Service, Task
 
-#: A service stands for its latest revision. Both types have `spec` and `spec_version`.
+#: A revision, or a service that represents its latest revision. Both types have `spec` and `spec_version`.
 AnyRevision = Service | Revision
 _SETTING_PATHS = [path for path, effect in effects.EFFECTS.items() if effect in effects.SETTINGS]
 
 
 def is_stable(service: Service) -> bool:
-    """Returns whether the latest revision has succeeded."""
+    """Returns whether a service's latest revision has succeeded, and so is its stable revision."""
     return service.HasField("stable_revision") and service.stable_revision == service.revision
 
 
 def has_fallback(service: Service) -> bool:
-    """Returns whether the latest revision has yet to succeed, and the previous one is the stable one."""
+    """Returns whether a service has an earlier stable revision to fall back on, as its latest has not succeeded."""
     return service.HasField("stable_revision") and service.stable_revision != service.revision
 
 
 def can_roll_back(service: Service) -> bool:
-    """Returns whether a rollback may restore the previous revision."""
+    """Returns whether a service's previous revision had succeeded, so that a rollback may restore it."""
     return service.previous.phase == ROLLOUT_PHASE_SUCCEEDED
 
 
 def is_waiting(service: Service) -> bool:
-    """Returns whether the latest revision, or the run of a job, may not start yet."""
+    """Returns whether a service's latest revision, or a job's run, is blocked, for example by a dependency."""
     return service.HasField("wait")
 
 
 def waits_for_data(service: Service) -> bool:
-    """Returns whether the latest revision waits for a volume to move. Even in a rollback, the previous one serves."""
+    """Returns whether a service's latest revision cannot start until a volume has moved to another node.
+
+    The previous revision keeps serving meanwhile, even during a rollback.
+    """
     return service.wait.reason == WAIT_REASON_DATA
 
 
 def belongs_to(task: Task, revision: AnyRevision) -> bool:
-    """Returns whether a task runs a revision. After a change of placement, it does once the rollout has let it stay."""
+    """Returns whether a task runs a given revision: it has the revision's `spec_version` and its placement.
+
+    After a change of placement alone, an existing task belongs to the new revision once the rollout has let it stay on
+    its node.
+    """
     return task.spec_version == revision.spec_version and task.spec.placement == revision.spec.task.placement
 
 
 def without_new_revision(service: Service) -> Service:
-    """Returns a service as if its latest revision had not been deployed: the previous one with the present settings."""
+    """Returns a copy of a service as it would be if its latest revision had not been deployed.
+
+    The copy has the previous revision's spec, combined with the current values of the settings that apply without a
+    rollout.
+    """
     view = Service()
     view.CopyFrom(service)
     view.spec.CopyFrom(service.previous.spec)
     for path in _SETTING_PATHS:
         effects.copy_field(service.spec, view.spec, path)
     view.revision = service.previous.number
-    if not is_job(service):  # whose `spec_version` counts its runs
+    if not is_job(service):  # a job's `spec_version` counts its runs, so it stays
         view.spec_version = service.previous.spec_version
     for name in ("previous", "update_status", "wait"):
         view.ClearField(name)

@@ -1,10 +1,10 @@
-"""The rules that say whether a change to a service has worked. No I/O.
+"""Evaluates whether a change to a service has succeeded, has failed or is still in progress. No I/O.
 
-A change starts an evaluation of its service. The change succeeds once every slot has a task that has lasted, or has
-finished its work.
+A change starts an evaluation of its service. The change succeeds once every slot is *proven*: it has a task that has
+*lasted* (is healthy, or has run for the monitor period), or that has finished its work.
 
-One crash does not fail a change: many applications exit until their database is up, and rely on being restarted.
-See docs/decisions/0096-rollout-evaluation.md.
+A single crash does not fail a change, because many applications exit until their database is up, and rely on being
+restarted. See docs/decisions/0096-rollout-evaluation.md.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ from orch_proto.objects_pb2 import Cause, RolloutPhase, Service, Task
 #: The restart conditions under which a task that exits with code 0 is done.
 MAY_COMPLETE: Final = (types.RESTART_CONDITION_NONE, types.RESTART_CONDITION_ON_FAILURE)
 _FAILURES: Final = (objects.CAUSE_CRASH_LOOP, objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)
-#: A rollout status names the first of these that applies to a slot. A slot that only needs time hides the last two.
+#: The causes by priority. A rollout status reports the first that applies to any slot, so a slot that only needs more
+#: time (`CAUSE_NONE`) hides the last two.
 _RANKS: Final = (
     *_FAILURES,
     objects.CAUSE_RESTARTING,
@@ -55,7 +56,7 @@ class RolloutInputs:
     """The inputs from which a service's rollout status is computed."""
 
     service: Service
-    #: Its tasks, including finished ones.
+    #: The service's tasks, including finished tasks.
     tasks: Sequence[Task]
     #: Returns whether the node with an ID is down.
     is_down: Callable[[str], bool]
@@ -66,25 +67,25 @@ class RolloutInputs:
 
 @dataclass(frozen=True, slots=True)
 class RolloutStatus:
-    """How a change has fared so far."""
+    """The result of evaluating a change to a service: the rollout's phase, and the cause if it has not succeeded."""
 
     phase: RolloutPhase.ValueType
     cause: Cause.ValueType = objects.CAUSE_NONE
     #: The task that shows the cause, if it is still known.
     task_id: str = ""
-    #: When the status may change although no task does.
+    #: When to evaluate again, because time alone may then change the status. None if there is no such time.
     review_at_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class _Unproven:
-    """A slot in which the change has not worked yet."""
+    """A slot in which the new revision has not yet been shown to work, with the reason."""
 
     cause: Cause.ValueType
     task_id: str = ""
-    #: When its running task will have lasted, or 0.
+    #: When the slot's running task will have run for the monitor period, or 0.
     lasts_at_ms: int = 0
-    #: When its task will be overdue, or 0.
+    #: When the slot's task will miss the progress deadline, or 0.
     due_at_ms: int = 0
 
 
@@ -93,7 +94,8 @@ def start_evaluation(service: Service, now_ms: int) -> None:
     service.ClearField("rollout_phase")
     evaluation = objects.RolloutEvaluation(since_unix_ms=now_ms)
     if service.evaluation.old_service_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
-        # The old service may be gone by now, and there is nothing else to compare the requests with.
+        # This service takes over a route from an old service, which may be gone by now. Keep its request figures,
+        # because there is no other baseline for error-rate analysis.
         evaluation.old_service_id = service.evaluation.old_service_id
         evaluation.baseline_requests = service.evaluation.baseline_requests
         evaluation.baseline_errors = service.evaluation.baseline_errors
@@ -101,7 +103,11 @@ def start_evaluation(service: Service, now_ms: int) -> None:
 
 
 def start_evaluation_after_scaling(service: Service, now_ms: int) -> None:
-    """Works like `start_evaluation` for another number of replicas, which does not undo what requests have shown."""
+    """Resets a service's rollout status after its replica count has changed, but keeps its request error counts.
+
+    Scaling does not undo what error-rate analysis has found, so a revision that failed the analysis is not evaluated
+    again.
+    """
     if fails_requests(service):
         return
     figures = deepcopy(service.evaluation.figures)
@@ -111,24 +117,30 @@ def start_evaluation_after_scaling(service: Service, now_ms: int) -> None:
 
 
 def needs_error_rate_analysis(service: Service) -> bool:
-    """Returns whether its answers to requests can still fail the new revision of a service."""
+    """Returns whether a service's new revision is still subject to error-rate analysis, which could fail it.
+
+    That requires routes to its tasks, and that its canaries were not promoted by force.
+    """
     is_forced = service.update_status.canary == types.CANARY_STAGE_FORCED
     return has_new_revision(service) and routes_to_tasks(service.spec) and not is_forced
 
 
 def evaluate_rollout(inputs: RolloutInputs) -> RolloutStatus:
-    """Returns a service's rollout status. A failure stands until the service works, or a new evaluation starts."""
+    """Computes a service's rollout status from its tasks.
+
+    Once the status is failed, it stays failed until the service works or a new evaluation starts.
+    """
     service = inputs.service
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
-    # The runs of a schedule have results of their own.
+    # A scheduled job succeeds at once, because each of its runs has its own result.
     if service.is_skipped or (is_scheduled(service) and not has_waiting_revision):
         return RolloutStatus(objects.ROLLOUT_PHASE_SUCCEEDED)
     if service.update_status.state in PAUSED:
         return RolloutStatus(
             objects.ROLLOUT_PHASE_PAUSED, service.evaluation.cause if fails_requests(service) else objects.CAUSE_NONE
         )
-    if fails_requests(service):  # healthy tasks do not disprove that
+    if fails_requests(service):  # healthy tasks do not disprove failing requests
         return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, service.evaluation.cause)
     if is_waiting(service) or desired is None:
         return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
@@ -148,7 +160,8 @@ def _evaluate_slots(inputs: RolloutInputs, desired: int) -> RolloutStatus:
             return RolloutStatus(objects.ROLLOUT_PHASE_CANARY)
     elif proven >= desired:
         is_compared_with_old_service = service.evaluation.old_service_id and not failed
-        if needs_error_rate_analysis(service) or is_compared_with_old_service:  # its answers can still fail it
+        # Error-rate analysis can still fail the revision.
+        if needs_error_rate_analysis(service) or is_compared_with_old_service:
             return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
         is_rolling = service.update_status.state in ROLLING
         return RolloutStatus(objects.ROLLOUT_PHASE_MONITORED if is_rolling else objects.ROLLOUT_PHASE_SUCCEEDED)
@@ -157,10 +170,10 @@ def _evaluate_slots(inputs: RolloutInputs, desired: int) -> RolloutStatus:
 
 def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutStatus:
     if service.update_status.state in ROLLING and not has_canary(service):
-        # The update deals with these slots, and may still have work to do in others.
+        # The running update handles these slots itself, and may still have work to do in other slots.
         slots = [slot for slot in slots if slot.cause not in (objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)]
     worst = min(slots, key=lambda slot: _RANKS.index(slot.cause), default=_Unproven(objects.CAUSE_NONE))
-    # Success takes all slots, and a failure only one.
+    # Success needs all slots to have lasted, but one overdue slot is enough for a failure.
     all_last_at_ms = max((slot.lasts_at_ms for slot in slots), default=0)
     review_at_ms = min(filter(None, (all_last_at_ms, *(slot.due_at_ms for slot in slots))), default=None)
     if worst.cause in _FAILURES:
@@ -170,17 +183,20 @@ def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutSta
     has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
     was_good = has_worked or service.rollout_phase == objects.ROLLOUT_PHASE_CANARY
     if was_good and worst.cause != objects.CAUSE_RESTARTING:
-        # Waking, autoscaling and drains start tasks too, but cast no doubt on the revision.
+        # Waking from idle, autoscaling and drains start tasks too, but cast no doubt on the revision.
         return RolloutStatus(service.rollout_phase, review_at_ms=review_at_ms)
     return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
 
 
 def _tolerates(service: Service, failed: int, desired: int) -> bool:
-    """Returns whether an update succeeds despite its failed slots (Compose: ``max_failure_ratio``)."""
+    """Returns whether an update's share of failed slots is within its ``max_failure_ratio``.
+
+    The update then succeeds despite those slots.
+    """
     if not service.update_status.state or has_canary(service) or failed >= desired:
         return False
     if 0 < service.update_status.completed_at_unix_ms < service.evaluation.since_unix_ms:
-        return False  # this evaluation is of a later change, such as another replica count
+        return False  # This evaluation is of a later change than the update, such as scaling.
     return failed / desired <= effective_config(service).max_failure_ratio
 
 
@@ -191,10 +207,10 @@ def may_be_one_shot(service: Service) -> bool:
 
 
 def monitor_period_ms(service: Service) -> int:
-    """Returns how long a new task without a health check has to run.
+    """Returns how long a service's new task without a health check must run before it counts as working.
 
-    A task that runs once gets longer to fail. Only the restart condition ``none`` counts for that, because servers
-    commonly use ``on-failure``.
+    A one-shot task gets a longer default, so that it has time to fail. Only the restart condition ``none`` counts as
+    one-shot here, because servers commonly use ``on-failure``.
     """
     config = effective_config(service)
     runs_once = service.spec.task.restart.condition == types.RESTART_CONDITION_NONE and may_be_one_shot(service)
@@ -202,7 +218,11 @@ def monitor_period_ms(service: Service) -> int:
 
 
 def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
-    """Returns whether a task is healthy, or has run for the monitor period. After a crash, only the period counts."""
+    """Returns whether a running task has proved that it works, by being healthy or running for the monitor period.
+
+    Health alone is not enough after a crash in the slot, or during an update (see `_is_watched_longer`). The task must
+    then run for the whole period.
+    """
     if not _is_up(task):
         return False
     follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.evaluation.since_unix_ms
@@ -212,20 +232,21 @@ def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
 
 
 def _is_watched_longer(service: Service) -> bool:
-    """Returns whether a healthy task must last the monitor period too."""
+    """Returns whether a service's tasks must run for the whole monitor period even if they are healthy."""
     if has_canary(service):
-        return False  # it is watched until its promotion
+        return False  # a canary is monitored until its promotion anyway
     if service.update_status.state == types.UPDATE_STATE_UPDATING:
         return True
     if is_stable(service):
         return False
-    # A new service, which may be a renamed one, is watched if its file asks for more care than the default.
+    # A new service, which may be a renamed service, is monitored only if its stack file asks for a longer period than
+    # the default or for automatic rollback.
     config = effective_config(service)
     return monitor_ms(config) > defaults.UPDATE_MONITOR_MS or config.failure_action == types.FAILURE_ACTION_ROLLBACK
 
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:
-    """Returns the latest task that has ended on its own."""
+    """Returns the task that most recently ended on its own (completed, failed or was rejected), or None."""
     exited = (task for task in tasks if task.status.state in EXIT_STATES)
     return max(exited, key=lambda task: (task.status.timestamp_unix_ms, task.restart_count), default=None)
 
@@ -236,7 +257,10 @@ def _is_up(task: Task) -> bool:
 
 
 def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
-    """Returns the number of slots in which the current revision works, and the others that it has reached."""
+    """Evaluates the slots of a service that is not a job, and returns (number proven, unproven slots).
+
+    A slot is proven if the latest revision works in it. Slots that the rollout has not reached are in neither result.
+    """
     service = inputs.service
     by_slot: defaultdict[Slot, list[Task]] = defaultdict(list)
     for task in inputs.tasks:
@@ -248,7 +272,7 @@ def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
         live = [task for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING]
         findings = [_examine(task, tasks, inputs) for task in live if belongs_to(task, service)]
         if findings:
-            # A slot has two such tasks while one moves to another node. Either can prove it.
+            # A slot has two live tasks while its replica moves to another node. Either task can prove the slot.
             if findings[0] and all(findings):
                 unproven.append(findings[0])
             else:
@@ -263,7 +287,7 @@ def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
 
 
 def _examine(task: Task, slot_tasks: Sequence[Task], inputs: RolloutInputs) -> _Unproven | None:
-    """Returns why a live task does not prove its slot yet, or None if it does."""
+    """Returns why a live task does not yet show that its revision works in its slot, or None if it does."""
     service = inputs.service
     now_ms = inputs.now_ms
     if inputs.is_down(task.node_id):
@@ -289,13 +313,20 @@ def _examine(task: Task, slot_tasks: Sequence[Task], inputs: RolloutInputs) -> _
 
 
 def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
-    """Returns whether a task repeats a successful one after a long delay, the usual way to emulate cron in Swarm."""
+    """Returns whether a task is the restart of a successful task after a long restart delay.
+
+    That is the usual way to emulate cron in Swarm, so it does not count as a crash.
+    """
     ended = last_exit(slot_tasks) if task.restart_count else None
     return ended is not None and ended.status.state == types.TASK_STATE_COMPLETE and has_finished_its_work(ended)
 
 
 def _is_crash_loop(replacement: Task, inputs: RolloutInputs) -> bool:
-    """Returns whether a restarted task is no longer worth waiting for. It was created when its predecessor crashed."""
+    """Returns whether a restarted task is in a crash loop, so that a rollout should stop waiting for it.
+
+    That is the case after too many consecutive restarts, or if its restart delay is too long. The replacement's
+    creation time is taken as the time at which its predecessor crashed.
+    """
     service = inputs.service
     evaluation = service.evaluation
     crashed_ms = replacement.meta.created_at_unix_ms or inputs.now_ms
@@ -305,13 +336,13 @@ def _is_crash_loop(replacement: Task, inputs: RolloutInputs) -> bool:
     if replacement.restart_count > free_restarts and not (is_earlier or is_excused):
         return True
     if replacement.desired_state >= types.TASK_STATE_RUNNING or service.update_status.state in ROLLING:
-        return False  # it has no delay left, or the update's failure action decides
+        return False  # The task has no restart delay left, or the update's failure action decides.
     longest_ms = defaults.DEPLOY_STARTUP_WAIT_MS if is_excused else defaults.DEPLOY_RESTART_WAIT_MS
     return replacement.not_before_unix_ms - max(crashed_ms, evaluation.since_unix_ms) > longest_ms
 
 
 def _job_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
-    """Returns the number of completions, and the other slots that the run has started."""
+    """Evaluates a job's current run, and returns (number of completed slots, other slots that have started)."""
     run = current_run(inputs.service, inputs.tasks).values()
     unproven = []
     for state, task, attempts in run:
@@ -325,7 +356,7 @@ def _job_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
 def _examine_attempt(task: Task, attempts: Sequence[Task], inputs: RolloutInputs) -> _Unproven:
     if not task.restart_count:
         return _Unproven(objects.CAUSE_NONE)
-    # A job with a limit gets all its attempts.
+    # A job with `max_attempts` gets all its attempts.
     is_hopeless = not task.spec.restart.max_attempts and _is_crash_loop(task, inputs)
     ended = last_exit(attempts) or Task()
     return _Unproven(objects.CAUSE_CRASH_LOOP if is_hopeless else objects.CAUSE_RESTARTING, ended.id)

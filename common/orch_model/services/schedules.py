@@ -10,7 +10,10 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def schedule_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yields the field, or an empty string for the whole schedule, and the problem of each wrong setting."""
+    """Yields (field name, error message) for each invalid setting in a job's schedule.
+
+    The field name is empty if the error concerns the whole schedule.
+    """
     if not spec.HasField("schedule"):
         return
     if spec.mode.WhichOneof("mode") not in JOB_MODES:

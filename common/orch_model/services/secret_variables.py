@@ -1,4 +1,7 @@
-"""The rules for secrets that a task gets as environment variables. A spec holds only their names."""
+"""The rules for secrets that a task gets as environment variables.
+
+A spec contains only the names of such secrets, never their values.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ def secret_references(container: ContainerSpec) -> list[SecretReference | Secret
 
 
 def variable_problems(container: ContainerSpec) -> Iterator[tuple[str, str]]:
-    """Yields each variable that cannot take a secret, with the reason."""
+    """Yields (variable name, error message) for each environment variable that may not be set from a secret.
+
+    Its name is invalid, is ``PATH``, or is set more than once.
+    """
     taken = {entry.partition("=")[0] for entry in container.env}
     for name in (item.variable for item in container.secret_env):
         if not _NAME.fullmatch(name):
@@ -32,12 +38,18 @@ def variable_problems(container: ContainerSpec) -> Iterator[tuple[str, str]]:
 
 
 def variable_value(data: bytes) -> str:
-    """Returns the value of a variable for a secret's data. As with ``$(cat FILE)``, it has no trailing line ends."""
+    """Converts a secret's data into the value of an environment variable.
+
+    As with ``$(cat FILE)``, trailing line ends are removed.
+    """
     return data.rstrip(b"\r\n").decode(errors="surrogateescape")
 
 
 def data_problem(use: SecretVariable, data: bytes) -> str:
-    """Returns why a variable cannot hold a secret's data, or an empty string. The reason never quotes the data."""
+    """Returns why a secret's data cannot be put into an environment variable, or an empty string.
+
+    The reason never quotes the data.
+    """
     if b"\0" in data:
         reason = "contains a NUL byte"
     elif len(data) > defaults.SECRET_VARIABLE_BYTES:

@@ -18,7 +18,7 @@ def down_nodes(nodes: Iterable[Node]) -> dict[str, Node]:
 
 
 def is_on_node(task: Task) -> bool:
-    """Returns whether a task has been given to a node, which has not reported its end."""
+    """Returns whether a task has been assigned to a node, and the node has not yet reported that it ended."""
     return TASK_STATE_ASSIGNED <= task.status.state <= TASK_STATE_RUNNING
 
 
@@ -28,7 +28,11 @@ def is_stopping(task: Task) -> bool:
 
 
 def count_tasks(service: Service, tasks: Collection[Task], down: Container[str]) -> TaskCounts:
-    """Counts all tasks of a service, given the IDs of the nodes that are down."""
+    """Counts how many of a service's tasks are running, up to date, stopping and unreachable.
+
+    `down` contains the IDs of the nodes that are down. For a job, the slots of its current run are counted by state
+    too.
+    """
     running = up_to_date = stopping = unreachable = 0
     for task in filter(is_on_node, tasks):
         should_run = task.desired_state <= TASK_STATE_RUNNING

@@ -1,4 +1,4 @@
-"""What an `UpdateRequest` asks for. On the wire, each verb but the plain update is a flag of its own."""
+"""The actions that an `UpdateRequest` can ask for. On the wire, each except a plain update is a separate flag."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from orch_proto.control_pb2 import UpdateRequest
 
 
 class UpdateVerb(StrEnum):
-    """The verbs, each named after its flag. If a request has several flags, the first one here counts."""
+    """The action of an `UpdateRequest`, named after the request's flag.
+
+    If a request sets several flags, the first in this order applies.
+    """
 
     RUN = "run"
     PROMOTE = "promote"
@@ -21,7 +24,7 @@ class UpdateVerb(StrEnum):
 
     @classmethod
     def of(cls, request: UpdateRequest) -> UpdateVerb:
-        """Returns the verb of a request."""
+        """Returns the action that an update request asks for, according to its flags."""
         for verb in cls:
             if verb is not cls.UPDATE and getattr(request, verb):
                 return verb
@@ -29,5 +32,5 @@ class UpdateVerb(StrEnum):
 
     @property
     def changes_spec(self) -> bool:
-        """Whether the object gets another spec. The other verbs only steer a service's update, or run a job."""
+        """Whether this action changes the object's spec. The other actions only control a rollout, or run a job."""
         return self in (UpdateVerb.UPDATE, UpdateVerb.RESTART, UpdateVerb.ROLLBACK)

@@ -1,4 +1,4 @@
-"""Tells why a slot has no running task. Deploys and `orch status` use the same rules."""
+"""Determines why a slot has no running task. Deploys and `orch status` use the same rules."""
 
 from __future__ import annotations
 
@@ -29,7 +29,11 @@ def is_unplaced(task: Task) -> bool:
 
 
 def not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tuple[list[Task], list[Task]]:
-    """Returns the completed and the failed tasks that the restart policy will not replace."""
+    """Finds the empty slots that the restart policy will not refill, and returns the last task of each.
+
+    The result is (completed tasks, failed tasks). Only tasks of the service's current revision count, and slots with a
+    task in `live` are skipped.
+    """
     policy = service.spec.task.restart
     occupied = {slot_of(task) for task in live}
     by_slot: dict[Slot, list[Task]] = {}
@@ -52,7 +56,11 @@ def not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tupl
 
 
 def has_finished_its_work(task: Task) -> bool:
-    """Returns whether a task that exited with code 0 is meant to: it runs once, or again after a long delay."""
+    """Returns whether a task that exited with code 0 was meant to exit.
+
+    That is the case if its restart policy does not restart it after success, or only after a long delay, as a periodic
+    task.
+    """
     policy = task.spec.restart
     runs_once = policy.condition in (
         RestartCondition.RESTART_CONDITION_NONE,
@@ -63,8 +71,8 @@ def has_finished_its_work(task: Task) -> bool:
 
 
 def given_up_at_ms(node: Node, spec: TaskSpec) -> int:
-    """Returns when the tasks with a spec leave a node that is down."""
+    """Returns the time at which a down node's tasks with this spec are given up and rescheduled."""
     grace_ms = spec.disconnect_grace_ms
-    if node.status.restored:  # It may be running, and wait for an admin to join it to the restored cluster.
+    if node.status.restored:  # The node may be running, and waiting for an admin to join it to the restored cluster.
         grace_ms = max(grace_ms, defaults.RESTORED_NODE_GRACE_MS)
     return node.status.since_unix_ms + grace_ms

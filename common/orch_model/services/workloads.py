@@ -1,4 +1,4 @@
-"""The kinds of thing that are stored as a service."""
+"""Classifies what a stored service represents, such as a replicated service, a job or a standalone container."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from orch_proto.objects_pb2 import Service
 
 
 class Workload(enum.Enum):
-    """What decides how many tasks a service has, and when."""
+    """The kind of workload that a service represents, which determines how many tasks it has, and when."""
 
     REPLICATED = "replicated"
     GLOBAL = "global"
@@ -23,7 +23,7 @@ class Workload(enum.Enum):
 
 
 def workload_of(service: Service) -> Workload:
-    """Returns the kind of a service."""
+    """Returns the kind of workload that a service represents, such as a job or a sidecar."""
     if is_standalone(service):
         return Workload.CONTAINER
     if is_job(service):

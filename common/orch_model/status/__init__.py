@@ -1,5 +1,5 @@
-"""What needs attention in a cluster, and why.
+"""Finds the problems in a cluster that need attention, and explains their causes.
 
-`problems` evaluates the stored state, for `orch status`, the web UI and notifications. `explanation` is for `orch
+`problems` evaluates the stored state, for `orch status`, the web UI and notifications. `explanation` implements `orch
 explain`. `diagnosis` and `network_problems` evaluate what `orch doctor` measures.
 """

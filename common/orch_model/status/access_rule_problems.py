@@ -1,4 +1,4 @@
-"""Finds the access rules that admit nobody, because their forward-auth service cannot answer."""
+"""Finds the hosts that admit nobody, because the forward-auth service in their access rules cannot answer."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _ASK_ADMIN: Final = "Ask an admin, whose `orch status` says why."
 
 
 def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields one problem for each such host."""
+    """Yields a problem for each host that admits nobody, because its forward-auth service cannot answer."""
     if not any(service.protected_hosts for service in snapshot.services.values()):
         return
     by_host: dict[str, list[Service]] = {}
@@ -51,7 +51,7 @@ def access_rule_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def has_foreign_forward_auth(protected: Service, host: str) -> bool:
-    """Returns whether a host's forward auth is bound to an owner that the team of its service cannot see."""
+    """Returns whether a team's host uses a forward-auth service of another owner, which the team cannot see."""
     stored = protected.protected_hosts[host]
     return bool(stored.access_rules.forward_auth) and protected.team not in ("", owner_team(stored.forward_auth_owner))
 
@@ -59,7 +59,11 @@ def has_foreign_forward_auth(protected: Service, host: str) -> bool:
 def forward_auth_problem(
     snapshot: Snapshot, protected: Service, host: str, target: ForwardAuthTarget | None
 ) -> ClusterProblem | None:
-    """Returns the problem of a host whose forward-auth address leads to `target`, if that cannot answer."""
+    """Returns the problem that a host admits nobody if its forward-auth service cannot answer, or else None.
+
+    `protected` is the service with the host's access rules. `target` is the route that the forward-auth address
+    resolves to, or None if the snapshot has no such route.
+    """
     summary = f"admits nobody to {host}"
     trouble = _forward_auth_trouble(snapshot, protected, host, target)
     impact = None
@@ -67,7 +71,7 @@ def forward_auth_problem(
         address = protected.protected_hosts[host].access_rules.forward_auth
         cause = f"its forward-auth service {address}, which is outside the team, cannot answer"
         impact = Impact(frozenset({snapshot.stack_name(protected)}), summary, cause, _ASK_ADMIN)
-        # A team's snapshot lacks that service, so a manager has looked at it.
+        # A team's snapshot lacks the forward-auth service, so rely on the manager's check in `blocked_hosts`.
         if snapshot.info.team and host not in snapshot.info.blocked_hosts:
             return None
         if snapshot.info.team and target is None:
@@ -82,7 +86,7 @@ def forward_auth_problem(
 def _forward_auth_trouble(
     snapshot: Snapshot, protected: Service, host: str, target: ForwardAuthTarget | None
 ) -> tuple[str, str] | None:
-    """Returns the cause and the advice."""
+    """Returns (cause, advice) if a host's forward-auth service cannot answer, or None if it can."""
     stored = protected.protected_hosts[host]
     subject = f"its forward-auth address {stored.access_rules.forward_auth}"
     if not may_decide_for(owner_key(target.service) if target else stored.forward_auth_owner, protected):

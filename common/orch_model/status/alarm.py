@@ -1,4 +1,7 @@
-"""Turns a series of readings into an alarm state that one error or a short peak does not change (decision 101)."""
+"""Debounces a series of readings into an alarm state, which one error or a short peak does not change.
+
+See decision 101.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +10,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """Whether a figure counts as a problem."""
+    """The debounced state of an alarm on a measured value: raised or not, and since when readings disagree."""
 
     is_raised: bool = False
-    #: The monotonic time since which all readings have contradicted `is_raised`, if the last one did.
+    #: The monotonic time since which all readings have contradicted `is_raised`. None if the last reading agreed.
     contradicted_since_s: float | None = None
 
     def after(self, now_s: float, *, is_bad: bool, duration_s: float) -> Alarm:
-        """Returns the alarm after a reading.
+        """Returns the new state of the alarm after one more reading.
 
         Args:
             now_s: the monotonic time.
-            is_bad: whether the figure is beyond its threshold. While the alarm is raised, use a stricter threshold, so
-                that a figure which hovers around it does not end the alarm.
+            is_bad: whether the value is beyond its threshold. While the alarm is raised, use a stricter threshold
+                (hysteresis), so that a value which hovers around the threshold does not end the alarm.
             duration_s: how long the readings must contradict the alarm's state to change it.
         """
         if is_bad == self.is_raised:

@@ -15,18 +15,21 @@ from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from orch_support.text import first_few
 
-#: The key of the one problem for all backups that fail because of the target.
+#: The key of the single problem that covers all backups which fail because of the backup target.
 BROKEN_TARGET: Final = "cluster/backups/target"
 _NAMED: Final = 8
 
 
 def is_overdue(record: BackupRecord, now_ms: int) -> bool:
-    """Returns whether the last backup is twice as old as its schedule promises."""
+    """Returns whether a backup is overdue: the last successful backup is twice as old as its schedule promises."""
     return 0 < record.overdue_at_unix_ms <= now_ms
 
 
 def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields the problems. During a pause, no backup is expected."""
+    """Yields a problem for paused backups, a failing backup target, and each failed, overdue or damaged backup.
+
+    While backups are paused, failed and overdue backups are not reported.
+    """
     paused_since_ms = snapshot.info.cluster.backups_paused_since_unix_ms
     if paused_since_ms:
         advice = "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them."
@@ -87,7 +90,10 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
 
 
 def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:
-    """Returns one problem with one key, because a backup that keeps failing also becomes overdue."""
+    """Returns the problem of a backup that has failed or is overdue.
+
+    Both cases share one problem key, because a backup that keeps failing also becomes overdue.
+    """
     last = "it has none yet"
     if record.last.time_unix_ms:
         last = f"the last good one is {duration(snapshot.now_unix_ms - record.last.time_unix_ms)} old"
@@ -102,7 +108,10 @@ def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:
 
 
 def _about(snapshot: Snapshot, record: BackupRecord, verb: str) -> ClusterProblem:
-    """Returns a problem with the subject, and with the command of ``orch backup`` that ends it."""
+    """Returns a template for a problem with a backup, whose summary and cause the caller fills in.
+
+    The template names what is backed up, and suggests the command ``orch backup VERB`` that resolves the problem.
+    """
     key = f"backup/{record.id}/{verb}"
     command = f"orch backup {verb}"
     volume = volume_of(record.id)

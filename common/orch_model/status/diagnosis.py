@@ -1,4 +1,4 @@
-"""The rules of `orch doctor` for etcd, subnets and routes. Those for probes are in `network_problems`."""
+"""The checks of `orch doctor` for etcd, subnets and routes. Network probes are evaluated in `network_problems`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Diagnosis(ClusterProblem):
 
     #: What was checked, such as "mtu" or "clock".
     subject: str
-    #: The objects that `name` lists.
+    #: The names of the affected objects. `name` has the same names, joined by commas.
     names: tuple[str, ...]
     #: A note is only informational, and does not affect the exit status.
     is_note: bool = False
@@ -39,7 +39,7 @@ def diagnosis(
     is_note: bool = False,
     kind: ProblemKind = "node",
 ) -> Diagnosis:
-    """Returns a warning about some objects of one kind."""
+    """Builds an `orch doctor` finding with the severity warning, about one or more objects of the same kind."""
     name = ", ".join(names)
     key = f"{kind}/{name}/{subject}"
     return Diagnosis(
@@ -48,13 +48,16 @@ def diagnosis(
 
 
 def etcd_problems(datastore: DatastoreInfo) -> Iterator[Diagnosis]:
-    """Yields what the managers have found wrong with etcd."""
+    """Yields an `orch doctor` finding for each issue that the managers have reported about etcd."""
     for each in datastore.findings:
         yield diagnosis(each.subject, tuple(each.managers), each.what, "", each.advice, is_note=each.note)
 
 
 def btrfs_notes(snapshot: Snapshot) -> Iterator[Diagnosis]:
-    """Yields why some nodes cannot put volumes on btrfs. That is a problem only for the volumes that ask for it."""
+    """Yields an informational note for each reason why some nodes cannot store volumes on btrfs.
+
+    These are only notes, because btrfs matters only for volumes that ask for snapshots or a standby.
+    """
     names: dict[str, list[str]] = {}
     for node in snapshot.nodes.values():
         if node.description.btrfs_problem and node.id not in snapshot.down:
@@ -65,7 +68,7 @@ def btrfs_notes(snapshot: Snapshot) -> Iterator[Diagnosis]:
 
 
 def subnet_clashes(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Diagnosis]:
-    """Returns a problem for each subnet that overlaps a route of some nodes."""
+    """Returns a finding for each subnet of a network that overlaps an IP route on the host of some nodes."""
     routes = nodes_by_route(nodes)
     found = []
     for network in sorted(networks, key=lambda each: each.spec.annotations.name):
@@ -94,7 +97,10 @@ def _subnet_advice(network: Network, subnet: str) -> str:
 
 
 def known_route_problems(snapshot: Snapshot) -> Iterator[Diagnosis]:
-    """Yields the problems of routes that `orch status` shows too, without their consequences."""
+    """Yields the problems with HTTP routes that `orch status` reports, converted to `orch doctor` findings.
+
+    Problems that are only consequences of another problem are left out.
+    """
     for problem in (*route_problems(snapshot), *request_problems(snapshot)):
         if not problem.caused_by:
             values = {field.name: getattr(problem, field.name) for field in fields(problem)}

@@ -1,4 +1,4 @@
-"""What the nodes have measured in a test of the network between them."""
+"""The measurements from a test of the network between the nodes, as `orch doctor network` runs it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, PeerProbe
 
 @dataclass
 class Examination:
-    """The results of `Nodes.examine_network`."""
+    """The results of a network test between all nodes (`Nodes.examine_network`): local checks, probes and clocks."""
 
     #: The nodes that were asked to take part.
     nodes: Sequence[ExaminedNode]
@@ -24,7 +24,7 @@ class Examination:
     refused: dict[str, str] = field(default_factory=dict)
     #: Why a connected node cannot start tasks, by node ID.
     unhealthy: dict[str, str] = field(default_factory=dict)
-    #: Clocks of nodes in Unix milliseconds, by node ID, read within ``clocks_took_ms``.
+    #: Each node's clock in Unix milliseconds, by node ID. All were read within ``clocks_took_ms``.
     clocks: dict[str, int] = field(default_factory=dict)
     #: How long it took to read the clocks. Smaller differences between them mean nothing.
     clocks_took_ms: int = 0

@@ -1,7 +1,7 @@
-"""Explains the state of one object: what led to it, and what it waits for.
+"""Implements `orch explain`: explains what led to the state of one object, and what the object waits for.
 
-An explanation has three parts. The past comes from the events of the object and of those related to it. The present
-comes from its tasks. The problems are those of `orch status` that concern it.
+An explanation has three parts. The past comes from the events of the object and of related objects. The present comes
+from its tasks. The problems are those from `orch status` that concern the object.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _ENDINGS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One link in a chain of causes."""
+    """One line of an explanation: a past event, or a fact about the present such as what a task waits for."""
 
     #: When it happened, or 0 if it describes the present.
     time_unix_ms: int
@@ -70,13 +70,16 @@ class Step:
     text: str
     #: The last output of a task that failed.
     output: str = ""
-    #: When the wait ends, or 0. `text` can be continued with "until".
+    #: When the wait that this step describes ends, or 0. `text` can be continued with "until".
     until_unix_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Why an object is in its state. Its texts may come from tasks and nodes, so they must be escaped."""
+    """The result of `orch explain`: an object's state, the steps that led to it, and its problems.
+
+    Its texts may come from tasks and nodes, so they must be escaped for display.
+    """
 
     kind: Kind
     name: str
@@ -84,12 +87,15 @@ class Explanation:
     state: str
     #: The past, oldest first, and then the present.
     steps: Sequence[Step]
-    #: The object's problems, and those that they follow from.
+    #: The object's problems, and the problems that caused them.
     problems: Sequence[ClusterProblem]
 
 
 def related_ids(snapshot: Snapshot, kind: Kind, object_id: str) -> set[str]:
-    """Returns the IDs of the objects whose events explain a service or a task: its stack, its service and its nodes."""
+    """Returns the IDs of the objects whose events help to explain a service or a task.
+
+    These are its stack, the nodes of its tasks and, for a task, its service.
+    """
     if kind == "task" and object_id in snapshot.tasks:
         task = snapshot.tasks[object_id]
         return {task.stack_id, task.service_id, task.node_id} - {""}
@@ -111,12 +117,15 @@ class _Subject(NamedTuple):
     stack_id: str = ""
     #: The service of a task.
     service_name: str = ""
-    #: When its service was created. Earlier events of related objects explain nothing.
+    #: When the subject's service was created. Earlier events of related objects are irrelevant.
     since_unix_ms: int = 0
 
 
 def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
-    """Explains an object. One that is gone is explained from `Snapshot.events` alone."""
+    """Builds the explanation of a service, task, node or stack: its state, its history and its problems.
+
+    An object that no longer exists is explained from `Snapshot.events` alone.
+    """
     subject = _find_subject(snapshot, kind, object_id)
     past = _past(snapshot, _events_about(snapshot, subject), subject.tasks, subject.stack_id)
     problems = with_causes(find_problems(snapshot), lambda problem: _concerns(problem, subject))
@@ -189,7 +198,7 @@ def _slot_key(task: Task) -> tuple[str, Slot]:
 
 def _concerns(problem: ClusterProblem, subject: _Subject) -> bool:
     if problem.key == NO_LEADER:
-        return True  # everything else may be out of date
+        return True  # without a leader, everything else may be out of date
     if problem.is_about(subject.kind, subject.name):
         return True
     if subject.kind == "stack":
@@ -213,7 +222,8 @@ def _events_about(snapshot: Snapshot, subject: _Subject) -> list[ClusterEvent]:
     events = list(filter(is_relevant, snapshot.events))
     if subject.kind not in ("service", "task"):
         return events
-    # Of what happened to the stack, only the deploys that changed the service matter. Both events have the same index.
+    # Of the stack's events, only the deploys that changed the service matter. Such a deploy has the same index as the
+    # service's event.
     changes = {event.index for event in events if event.kind == types.OBJECT_KIND_SERVICE}
     return [
         event
@@ -223,7 +233,11 @@ def _events_about(snapshot: Snapshot, subject: _Subject) -> list[ClusterEvent]:
 
 
 def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Task], stack_id: str) -> list[Step]:
-    """Returns the events, and what the objects still know of a deploy or a failure whose event is gone."""
+    """Returns the history part of an explanation: the most recent events as steps, oldest first.
+
+    If the event of the stack's last deploy or of a task's failure has expired, the step is reconstructed from the stack
+    or task.
+    """
     steps = [
         Step(event.timestamp_unix_ms, event.level, f"{event.object_name} {describe_event(event)}", event.output)
         for event in events
@@ -240,14 +254,18 @@ def _past(snapshot: Snapshot, events: Sequence[ClusterEvent], tasks: Sequence[Ta
             steps.append(
                 Step(task.status.timestamp_unix_ms, FAILURE, f"{snapshot.task_name(task)} {describe_event(event)}")
             )
-    # Each outage stays in its place. Otherwise a node would become ready before it went down.
+    # Repeated node events are not merged. Otherwise a node could appear to become ready before it went down.
     outages = {step.text for step, event in zip(steps, events, strict=False) if event.kind == types.OBJECT_KIND_NODE}
     steps.sort(key=lambda step: step.time_unix_ms)
     return _without_repeats(steps, outages)[-_PAST_STEPS:]
 
 
 def _without_repeats(steps: Sequence[Step], kept: Container[str]) -> list[Step]:
-    """Counts repeated failures at the last one, so that a crash loop does not push out the deploy that caused it."""
+    """Merges identical warning and failure steps into their last occurrence, with a count such as "(3 times)".
+
+    This keeps a crash loop from pushing the deploy that caused it out of the history. Steps whose text is in `kept` are
+    not merged.
+    """
     totals = Counter(step.text for step in steps if step.level >= WARNING)
     seen: Counter[str] = Counter()
     result = []
@@ -330,7 +348,7 @@ def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
 
 
 def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Step]:
-    """Yields how far an update or rollback has come, and the timers that are running."""
+    """Yields explanation steps for a service's running update or rollback: its progress and pending deadlines."""
     status = service.update_status
     if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
         return
@@ -359,7 +377,7 @@ def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
 
 
 def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
-    """Yields what each task waits for, and the task that it replaces."""
+    """Yields explanation steps that say what each task is waiting for, and which earlier task it replaces."""
     previous: dict[tuple[str, Slot], Task] = {}
     told_refusals: list[Sequence[Refusal]] = []
     stranded: Counter[str] = Counter()
@@ -376,7 +394,7 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
                 text = f"{name} {_state(snapshot, task)}, and is not replaced"
                 yield Step(0, WARNING, text, until_unix_ms=snapshot.replaced_at_unix_ms(task))
             else:
-                stranded[task.node_id] += 1  # they all wait for the same thing, so they share a step
+                stranded[task.node_id] += 1  # These tasks all wait for the same down node, so they share one step.
         elif is_stopping(task):
             yield Step(0, DETAIL, f"{name} is stopping on {snapshot.node_name(task.node_id)}: {task.status.message}")
         elif should_run:
@@ -386,7 +404,11 @@ def _waits(snapshot: Snapshot, tasks: Sequence[Task]) -> Iterator[Step]:
 
 
 def _live_task_steps(snapshot: Snapshot, task: Task, told_refusals: list[Sequence[Refusal]]) -> Iterator[Step]:
-    """Yields nothing for a task that simply runs. Adds the refusals that it spells out to `told_refusals`."""
+    """Yields explanation steps for a task that should run: its restart delay, why it has no node, or its state.
+
+    A task that is simply running yields nothing. Scheduler refusals are spelled out only once: `told_refusals` has
+    those already shown, and this function appends to it.
+    """
     name = snapshot.task_name(task)
     restart = f" (restart {task.restart_count})" if task.restart_count else ""
     if task.not_before_unix_ms > snapshot.now_unix_ms:
@@ -409,7 +431,7 @@ def _live_task_steps(snapshot: Snapshot, task: Task, told_refusals: list[Sequenc
 
 
 def task_note(task: Task) -> str:
-    """Says why a task moves or is replaced, and which devices it holds. Empty for an ordinary task."""
+    """Returns a note on why a task is being moved or replaced, and which devices it has. It is usually empty."""
     devices = ", ".join(device.name for device in task.assigned_devices) if is_on_node(task) else ""
     why = rebalance_moves.describe(task.move) if task.move.state else replacement_reason(task)
     return "; ".join(filter(None, (why, f"has {devices}" if devices else "")))

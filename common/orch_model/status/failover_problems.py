@@ -1,4 +1,4 @@
-"""Finds the volumes that have failed over, and those with ``failover`` that orch does not switch automatically."""
+"""Finds volumes that have recently failed over, and volumes whose automatic failover does not work."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED
 
 
 def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[ClusterProblem]:
-    """Yields the problems. They are not filed under the node's problem, because they come later and need a message."""
+    """Yields a problem for each volume with ``failover`` that cannot, or would not, fail over automatically.
+
+    Without a leader, it also warns that the tasks which mount these volumes will be fenced. The problems are not marked
+    as consequences of the node's outage, because they arise later and need their own notification.
+    """
     if snapshot.info.no_leader_for_ms:
         yield from (_without_leader(snapshot, volume, no_leader_key) for volume in snapshot.info.leased_volumes)
     for trouble in snapshot.info.failover_troubles:
@@ -50,7 +54,10 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
 
 
 def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields a notice for each. The service is well again, but people must learn that it has lost writes."""
+    """Yields a warning for each volume that has recently failed over to its standby.
+
+    The service works again, but people must learn that it has lost the writes since the last snapshot.
+    """
     since_ms = snapshot.now_unix_ms - defaults.STATUS_FAILOVER_MS
     for event in snapshot.events:
         if event.action != FAILED_OVER or event.timestamp_unix_ms < since_ms:

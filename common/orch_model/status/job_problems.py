@@ -19,8 +19,11 @@ from orch_proto.objects_pb2 import (
 
 
 def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
-    """Describes the last trouble of a scheduled job, until a later run has succeeded."""
-    if is_suspended(service):  # any advice would run it, perhaps in the middle of a restore
+    """Returns a finding if a scheduled job has a failed or missed run, or skips runs behind a run that hangs.
+
+    A failed or missed run is reported until a later run has succeeded. The result is None if all is well.
+    """
+    if is_suspended(service):  # Any advice would run the suspended job, perhaps in the middle of a restore.
         return None
     status = service.job_status
     name = quote(service.spec.annotations.name)
@@ -44,7 +47,7 @@ def run_finding(snapshot: Snapshot, service: Service) -> Finding | None:
 
 
 def _blocked_run(snapshot: Snapshot, service: Service) -> JobRun | None:
-    """Returns a run that was skipped a while ago for the active one, which has still not ended."""
+    """Returns a scheduled run that was skipped some time ago because the active run has still not ended, or None."""
     active = active_run(service)
     if active is None:
         return None
@@ -56,7 +59,11 @@ def _blocked_run(snapshot: Snapshot, service: Service) -> JobRun | None:
 
 
 def _recent_trouble(snapshot: Snapshot, service: Service) -> JobRun | None:
-    """Returns a failed or missed run that a success has followed too soon for anybody to be told."""
+    """Returns a job's recent failed or missed run even though a later run has succeeded, or None.
+
+    Without this, a success that follows quickly would clear the problem before anyone had been notified.
+    `Snapshot.run_trouble_lasts_ms` sets how long the run stays visible.
+    """
     if not snapshot.run_trouble_lasts_ms:
         return None
     for run in reversed(service.job_status.runs):

@@ -1,7 +1,8 @@
-"""The rules of `orch doctor network`.
+"""Turns the measurements of `orch doctor network` into findings.
 
-Every node probes every other, so one fault shows up in many probes. These rules report it once: each path counts only
-with the first check that it fails, and paths that fail alike are blamed on as few nodes as explain them.
+Every node probes every other node, so one fault shows up in many probes. These rules report each fault once: a path
+between two nodes counts only for the first check that it fails, and paths that fail in the same way are blamed on as
+few nodes as possible.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ _MAX_LISTED_PATHS: Final = 4
 _SMALL_PING_BYTES: Final = 96
 #: The host names at the two ends of a network path.
 NodePair = frozenset[str]
-#: Describes paths that fail in one way, given the nodes to blame.
+#: Builds the finding for all paths that fail in one particular way, given the nodes to blame.
 _Failure = Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]], Diagnosis]
 
 
 def diagnose(examination: Examination) -> list[Diagnosis]:
-    """Returns all findings, with problems before notes."""
+    """Evaluates a network test, and returns all findings, with problems before informational notes."""
     forwarding, quoted = _forwarding(examination)
     found = [
         *_unreachable_nodes(examination),
@@ -89,7 +90,7 @@ def _refused(examination: Examination) -> list[Diagnosis]:
 
 
 class _Complaint(NamedTuple):
-    """A `NodeFinding` that can be a key."""
+    """The content of a `NodeFinding` in hashable form, so that identical findings of several nodes can be merged."""
 
     subject: str
     what: str
@@ -99,7 +100,10 @@ class _Complaint(NamedTuple):
 
 
 def _local_findings(examination: Examination, quoted: Collection[str]) -> list[Diagnosis]:
-    """Returns what nodes report about themselves, merging duplicates, unless another problem has quoted it."""
+    """Returns the findings that nodes report about themselves, with identical findings merged across nodes.
+
+    Findings whose text is in `quoted` are left out, because another finding already includes them.
+    """
     reporters: dict[_Complaint, list[str]] = {}
     for node_id, result in (*examination.opened.items(), *examination.probed.items()):
         for each in result.complaints:
@@ -186,7 +190,10 @@ def _broken_paths(examination: Examination) -> list[Diagnosis]:
 
 
 def _first_failure(probe: PeerProbe) -> _Failure | None:
-    """Returns the first check that fails on a path, since later checks depend on it. None if all pass."""
+    """Returns the function that reports the first check that a probe failed, or None if all checks passed.
+
+    Only the first failure counts, because the later checks depend on the earlier checks.
+    """
     if not probe.overlay_small:
         return _no_overlay if probe.answers_ping else _no_connectivity
     if not probe.overlay_full:
@@ -195,10 +202,10 @@ def _first_failure(probe: PeerProbe) -> _Failure | None:
 
 
 def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple[str, ...]:
-    """Returns the nodes to blame for the failing paths.
+    """Returns the names of the nodes to blame for the failing network paths.
 
-    If nodes with no working path account for every failure, only those are blamed. Otherwise both ends of each failing
-    path are.
+    If the nodes that have no working path account for every failure, only those nodes are blamed. Otherwise both ends
+    of each failing path are blamed.
     """
     ends = sorted({name for path in paths for name in path})
     counts = Counter(name for path in tried for name in path)
@@ -243,7 +250,7 @@ def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapp
 
 
 def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Diagnosis:
-    """Reports the loss of large packets.
+    """Returns the finding that large overlay packets are lost on some paths between nodes.
 
     The MTU is measured with pings, so such loss means that either large pings or large UDP packets are blocked.
     """

@@ -18,7 +18,7 @@ from orch_support.units import format_size_bytes
 
 
 class _Wording(NamedTuple):
-    """What a kind of consumer is called, and what to do if it is the largest."""
+    """The wording for a kind of disk or memory consumer: its label, and the advice if it is the largest consumer."""
 
     label: str
     advice: str
@@ -88,13 +88,14 @@ def pressure_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _stacks_with_volumes(snapshot: Snapshot) -> dict[str, set[str]]:
-    """Returns the stacks that use volumes on each node, by its ID."""
+    """Returns, by node ID, the names of the stacks that keep data in volumes on that node."""
     found: dict[str, set[str]] = {}
     for service in snapshot.services.values():
         mounts = (mount for spec in active_specs(service) for mount in spec.task.container.mounts)
         if not any(mount.type == MOUNT_TYPE_VOLUME for mount in mounts):
             continue
-        # A slot's data is where its last task was placed, even if that has ended. It may have moved there.
+        # A slot's data is on the node where its last task was placed, even if that task has ended. The data may have
+        # moved there.
         tasks = sorted(snapshot.groups.get(service.id, {}).values(), key=lambda task: task.meta.created_at_unix_ms)
         last_nodes = {slot_of(task): task.node_id for task in tasks if task.node_id}
         for node_id in last_nodes.values():
@@ -117,7 +118,11 @@ def full_disks(snapshot: Snapshot, node: Node) -> Iterator[ClusterProblem]:
 
 
 def _key(node: Node, pressure: ResourcePressure) -> str:
-    """With paths as keys, a node could add to the stored announcements without end."""
+    """Returns the key of a node's disk or memory pressure problem.
+
+    The key has a number instead of the disk's path. With paths, a node could grow the stored record of announced
+    problems without limit.
+    """
     return f"node/{node.id}/{pressure.capacity.resource}/{pressure.number}"
 
 
@@ -172,7 +177,10 @@ def _consumer(capacity: Capacity, consumer: Consumer, fallback: _Wording) -> str
 
 
 def _amount(capacity: Capacity, amount: int) -> str:
-    """Formats a count, or a size that is rounded to the largest unit that leaves two digits."""
+    """Formats an amount of a resource: a count of inodes, or a size in bytes.
+
+    A size is rounded to the largest unit that leaves at least two digits.
+    """
     if capacity.resource == "inodes":
         return f"{amount:,}"
     unit = next((1 << bits for bits in (40, 30, 20) if amount >= 10 << bits), 1 << 10)

@@ -1,4 +1,4 @@
-"""A problem, and the wording that the rules share."""
+"""Defines `ClusterProblem`, the record of something that needs attention, and helpers for its wording."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Literal
 
 from orch_support.text import format_duration
 
-#: In the order in which problems of the same severity are listed.
+#: The kinds of object that can have a problem, in the order in which problems of the same severity are listed.
 ProblemKind = Literal["cluster", "node", "network", "service", "container", "stack", "volume"]
 
 
@@ -22,7 +22,7 @@ class Severity(IntEnum):
 
 
 class RepairKind(StrEnum):
-    """What a repair does. The values are the names of the web UI's actions."""
+    """The kinds of repair that the web UI can offer for a problem. The values are the names of its actions."""
 
     ROLL_BACK_SERVICE = "rollback-service"
     ROLL_BACK_STACK = "rollback-stack"
@@ -34,20 +34,23 @@ class RepairKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    """A change that may end a problem. It can lose data, so a person must decide on it."""
+    """An action, such as a rollback, that may resolve a problem. It can lose data, so a person must decide on it."""
 
     kind: RepairKind
-    #: The name of the service, stack or volume, or the ID of the node: a new host may have a dead one's name.
+    #: The name of the service, stack or volume, or the ID of the node, because a new host may have a dead host's name.
     target: str
 
 
 @dataclass(frozen=True, slots=True)
 class Impact:
-    """What a problem that lies outside some stacks means for them. Its texts name nothing of any other stack."""
+    """How a problem outside some stacks, such as a node's full disk, is presented to the stacks that it affects.
 
-    #: The names of those stacks, or None for all.
+    Its texts reveal nothing about any other stack.
+    """
+
+    #: The names of the affected stacks, or None for all stacks.
     stacks: frozenset[str] | None
-    #: These three replace the texts of the problem for readers who may know only of those stacks.
+    #: These three texts replace those of the problem for readers who may see only the affected stacks.
     summary: str
     cause: str = ""
     advice: str = ""
@@ -55,7 +58,10 @@ class Impact:
 
 @dataclass(frozen=True, slots=True)
 class ClusterProblem:
-    """Something that needs attention. Its texts may come from tasks and nodes, so they must be escaped."""
+    """A problem in the cluster that needs attention, with its cause and advice, as `orch status` lists it.
+
+    Its texts may come from tasks and nodes, so they must be escaped for display.
+    """
 
     #: Identifies the problem for as long as it lasts, even if its text changes.
     key: str
@@ -66,7 +72,7 @@ class ClusterProblem:
     name: str
     #: What is wrong, as the rest of a sentence that begins with the name: "has been down for 2 minutes".
     summary: str
-    #: Why.
+    #: Why the problem has occurred.
     cause: str
     #: What to do.
     advice: str = ""
@@ -76,7 +82,7 @@ class ClusterProblem:
     output: str = ""
     #: When it began, or 0 if that is unknown.
     since_unix_ms: int = 0
-    #: The key of the problem that this one follows from, if any.
+    #: The key of the problem that caused this problem, if any.
     caused_by: str = ""
     #: The name of the stack that the object belongs to, if any.
     stack: str = ""
@@ -84,15 +90,18 @@ class ClusterProblem:
     task_id: str = ""
     #: The change that `advice` or `command` proposes, if the web UI can make it.
     repair: Repair | None = field(default=None, kw_only=True)
-    #: The stacks that it affects from outside, if any.
+    #: How the problem affects stacks that its object does not belong to, if it does.
     impact: Impact | None = field(default=None, kw_only=True)
 
     def is_about(self, kind: str, name: str) -> bool:
-        """Returns whether this object has the problem."""
+        """Returns whether this problem belongs to the object with the given kind and name."""
         return (self.kind, self.name) == (kind, name)
 
     def affected(self, stacks: AbstractSet[str]) -> AbstractSet[str]:
-        """Returns those of the named stacks whose status, web UI and notifications have this problem."""
+        """Returns the subset of the named stacks that this problem affects.
+
+        The problem appears in the status, the web UI and the notifications of those stacks.
+        """
         if self.impact is None:
             return stacks & {self.stack}
         if self.impact.stacks is None:
@@ -101,7 +110,10 @@ class ClusterProblem:
 
 
 def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterProblem], bool]) -> list[ClusterProblem]:
-    """Returns the problems that match and those that they follow from, in the same order."""
+    """Filters problems by a predicate, and also keeps the problems that directly or indirectly caused them.
+
+    The order is preserved.
+    """
     causes = {each.key: each.caused_by for each in problems}
     keys: set[str] = set()
     for problem in filter(matches, problems):
@@ -113,7 +125,7 @@ def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterPr
 
 
 def sentence(advice: str) -> str:
-    """Turns the advice of an error into a sentence."""
+    """Turns the advice from an error into a sentence, by capitalising it and adding a full stop."""
     return f"{advice[:1].upper()}{advice[1:]}."
 
 
@@ -123,5 +135,5 @@ def duration(length_ms: int) -> str:
 
 
 def expiry(left_ms: int) -> str:
-    """Says when something expires, as the rest of a sentence about it."""
+    """Returns "expires in DURATION" for the time that is left, or "has expired"."""
     return f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired"

@@ -1,4 +1,8 @@
-"""Finds what needs attention. The rules for services are in `service_problems`, and for routes in `route_problems`."""
+"""Finds all problems in a cluster for `orch status`, by combining the rules of the neighbouring modules.
+
+This module has the rules for nodes, managers, deploys and volumes. The rules for services are in `service_problems`,
+and those for routes in `route_problems`.
+"""
 
 from __future__ import annotations
 
@@ -66,25 +70,30 @@ _ADD_A_MANAGER = "Add a third with `orch node add --role manager` or `orch node 
 
 @dataclass
 class Settled:
-    """The IDs of what stays well until it changes. Remove those that do."""
+    """A cache of the IDs of nodes and services that have no problem, and need no check until they change.
+
+    The caller must remove an ID when its object changes.
+    """
 
     nodes: set[str] = field(default_factory=set)
-    #: A service also changes with its tasks, their nodes and its `Snapshot.memory_kills`.
+    #: A service also counts as changed when its tasks, their nodes or its `Snapshot.memory_kills` change.
     services: set[str] = field(default_factory=set)
 
 
 def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[ClusterProblem]:
-    """Returns what needs attention, worst first. Keys are unique, and every ``caused_by`` is among them.
+    """Returns all problems in a cluster that need attention, worst first.
+
+    Their keys are unique, and every ``caused_by`` refers to a problem in the result.
 
     Args:
-        snapshot: the cluster.
-        settled: what need not be checked again. It is brought up to date.
+        snapshot: the state of the cluster.
+        settled: the nodes and services that need not be checked again. It is updated in place.
     """
     settled = settled or Settled()
     lost = {each.node_id for each in snapshot.info.members if not each.reachable and not each.learner}
     nodes: dict[str, ClusterProblem] = {}
     for node_id, node in snapshot.nodes.items():
-        # Whether a manager is reachable comes from `info`, so that can change while its node does not.
+        # Whether a manager is reachable comes from `info`, so it can change while the node object does not.
         if node_id in settled.nodes and node_id not in lost:
             continue
         if problem := _node_problem(snapshot, node, is_lost_manager=node_id in lost):
@@ -120,7 +129,10 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
 
 
 def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> ClusterProblem | None:
-    """Returns one problem with one key, because a manager that loses power is unreachable first and down later."""
+    """Returns a node's problem, such as being down, unreachable as a manager or unable to start tasks, or None.
+
+    All these cases share one problem key, because a manager that loses power is first unreachable and later down.
+    """
     is_down = node.id in snapshot.down
     is_drained = node.spec.availability == NODE_AVAILABILITY_DRAIN
     # A drained node that is down is under maintenance.
@@ -214,7 +226,7 @@ def _managers(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterat
             since_unix_ms=snapshot.now_unix_ms - info.no_leader_for_ms,
             impact=Impact(None, "has no leader"),
         )
-    elif len(voters) > 1 and not info.tolerates:  # a single manager is a choice
+    elif len(voters) > 1 and not info.tolerates:  # a single manager is a deliberate choice
         yield ClusterProblem(
             "cluster/tolerance",
             _WARNING,
@@ -247,7 +259,10 @@ def _etcd(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
-    """Yields the certificates that have used up half the time that the latest renewal leaves."""
+    """Yields a problem for each node whose certificate is overdue for renewal.
+
+    A certificate is overdue once half the time between its latest planned renewal and its expiry has passed.
+    """
     lifetime_ms = snapshot.info.cluster.spec.ca.node_certificate_lifetime_ms or defaults.NODE_CERTIFICATE_LIFETIME_MS
     due_ms = snapshot.now_unix_ms + lifetime_ms * (1 - defaults.RENEWAL_LATEST) / 2
     for node in snapshot.nodes.values():
@@ -268,7 +283,11 @@ def _certificates(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> It
 
 
 def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[ClusterProblem]:
-    """Yields the failed deploys that can be undone. For a first deploy, the problems of its services say it all."""
+    """Yields a problem for each stack whose deploy has failed and can be rolled back, or was just rolled back.
+
+    A refused rollback of an atomic deploy is reported too. A failed first deploy is not, because the problems of its
+    services already say everything.
+    """
     keys = {each.key for each in services}
     roots_first = sorted(services, key=lambda each: each.caused_by in keys)
     causes: dict[str, ClusterProblem] = {}
@@ -320,13 +339,19 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
 
 
 def _has_service_without_rollback(snapshot: Snapshot, stack: str) -> bool:
-    """Returns whether a failure has paused a service that has never worked, such as a renamed one."""
+    """Returns whether a stack has a service whose rollout a failure has paused, and that has no stable revision.
+
+    Such a service, for example a renamed service, has never worked and cannot be rolled back on its own.
+    """
     paused = filter(is_paused_by_failure, snapshot.services_by_stack.get(stack, ()))
     return any(not service.HasField("stable_revision") for service in paused)
 
 
 def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
-    """Returns the atomic release that the leader has just rolled back. Its deploy may not have waited to say so."""
+    """Returns a problem if the leader has recently rolled back a stack's failed atomic release, or else None.
+
+    The user may not know yet, because the deploy command may not have waited for the result.
+    """
     if not stack.history or not stack.current.restored_release:
         return None
     failed = stack.history[0]
@@ -415,7 +440,10 @@ def _closed_firewalls(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
 
 def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:
-    """`stack` is that of a service that mounts the volume, or None if there is no such service."""
+    """Returns the problem of a volume whose data was on a node that has been removed from the cluster.
+
+    `stack` is the stack of a service that mounts the volume, or None if no service mounts it.
+    """
     effect = "It stays listed" if stack is None else "The tasks that mount it wait"
     has_standby = stranded_standby(snapshot, copy.volume) is not None
     return ClusterProblem(

@@ -1,4 +1,7 @@
-"""Words what lies behind the errors of a route: a finding in one of its tasks, or a dependency that is not there."""
+"""Describes the likely root cause of a route's failing requests.
+
+The cause is either something found by examining one of the service's tasks, or a missing dependency.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import FailingRoute, Service
 
-#: The symptoms of an application that gets its requests, and lacks something to answer them.
+#: The symptoms of an application that receives its requests, but lacks something that it needs to answer them.
 IN_APPLICATION: Final = (FailingRoute.CAUSE_ERROR_STATUS, FailingRoute.CAUSE_NO_ANSWER)
 _CONNECTION: Final = FailingRoute.CAUSE_CONNECTION
 
 
 class Reason(NamedTuple):
-    """The texts of a `ClusterProblem`."""
+    """The cause, advice and suggested command for a `ClusterProblem`."""
 
     cause: str
     advice: str
@@ -27,7 +30,7 @@ class Reason(NamedTuple):
 
 
 class Meaning(NamedTuple):
-    """The symptoms that a finding accounts for, and the templates of its `Reason`."""
+    """What a finding in a task means: the route symptoms that it explains, and templates for its `Reason`."""
 
     explains: Collection[FailingRoute.Cause.ValueType]
     cause: str
@@ -35,7 +38,7 @@ class Meaning(NamedTuple):
     command: str
 
 
-#: The most conclusive first.
+#: The meaning of each finding from the examination of a task, the most conclusive first.
 FINDINGS: Final = {
     types.TASK_FINDING_PAUSED: Meaning(
         (_CONNECTION, FailingRoute.CAUSE_NO_ANSWER),
@@ -67,7 +70,7 @@ FINDINGS: Final = {
         "`orch service restart {name}` gives it a new network. If that does not help, look at orchd's log on {node}.",
         "orch doctor network",
     ),
-    # A starved task also fails its health check, and then none is left for a while.
+    # A throttled task also fails its health check, and then the service has no task for a while.
     types.TASK_FINDING_THROTTLED: Meaning(
         (*IN_APPLICATION, _CONNECTION, FailingRoute.CAUSE_NO_TASK),
         "{symptom}, probably because its task on {node} is throttled at its CPU limit",
@@ -78,7 +81,11 @@ FINDINGS: Final = {
 
 
 def examined_reason(snapshot: Snapshot, service: Service, route: FailingRoute, symptom: str) -> Reason | None:
-    """Words the finding of a route, unless the symptom has changed since or its node has gone down."""
+    """Returns the cause, advice and command for what an examination of a failing route's task has found.
+
+    The result is None if there is no finding, if the finding does not explain the route's current symptom, or if the
+    examined node has since gone down.
+    """
     meaning = FINDINGS.get(route.finding)
     if meaning is None or route.cause not in meaning.explains or route.finding_node_id in snapshot.down:
         return None
@@ -88,7 +95,10 @@ def examined_reason(snapshot: Snapshot, service: Service, route: FailingRoute, s
 
 
 def absent_dependency(snapshot: Snapshot, service: Service, symptom: str) -> Reason | None:
-    """Words a required dependency that is scaled to 0 or was removed. Neither is a problem in itself."""
+    """Explains a service's failing requests by a required dependency that is scaled to 0 or was removed.
+
+    Returns None if there is no such dependency. Neither condition is reported as a problem of its own.
+    """
     stack = snapshot.stack_name(service)
     if not stack:
         return None
@@ -108,14 +118,15 @@ def absent_dependency(snapshot: Snapshot, service: Service, symptom: str) -> Rea
 
 
 def likely_dependencies(service: Service, members: Sequence[Service], stack: str) -> Iterator[str]:
-    """Yields the names of the services that one depends on, and of those `members` of its stack that it seems to use.
+    """Yields the names of the services that a service depends on, or seems to use among its stack's `members`.
 
-    Many files declare none, so its pod, the services that it names and those that keep data count too.
+    Many stack files declare no dependencies. So the members of its pod, the services named in its environment or
+    command, and the services that mount volumes count too.
     """
     yield from (each.service for each in service.spec.depends_on)
     container = service.spec.task.container
     text = " ".join([*container.env, *container.entrypoint, *container.args])
-    # A name may have dots, and may be part of a longer one, as in `tasks.db.main`. So every separator becomes a dot.
+    # A name may have dots, and may be part of a longer name, as in `tasks.db.main`. So every separator becomes a dot.
     dotted = re.sub(r"[^\w-]", ".", f" {text} ")
     pod = sidecar_target(service.spec.task) or service.spec.annotations.name
     for member in members:
@@ -128,7 +139,7 @@ def likely_dependencies(service: Service, members: Sequence[Service], stack: str
 
 
 def is_scaled_to_zero(service: Service) -> bool:
-    """Returns whether a service has no replicas, although it is not idle, skipped or stopped."""
+    """Returns whether a replicated service is set to 0 replicas, as opposed to being idle, skipped or stopped."""
     is_resting = service.idle_since_unix_ms or service.is_skipped or is_stopped(service)
     return service.spec.mode.HasField("replicated") and not desired_tasks(service) and not is_resting
 

@@ -1,7 +1,7 @@
-"""Describes the routes that the leader has marked as failing, and finds the problems that they follow from.
+"""Reports the routes whose requests are failing, and links each report to the problem that caused it.
 
-A consequence gets no notification of its own. So a problem that is merely there, such as yesterday's rollback, must not
-be taken for the cause.
+The leader decides which routes are failing. A problem that has a cause gets no notification of its own. An unrelated
+problem that merely exists at the same time, such as yesterday's rollback, must therefore not be taken for the cause.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from orch_proto.types_pb2 import (
 from orch_support.text import first_few
 
 _NAMED_ROUTES: Final = 3
-#: What began this close to the errors may have caused them.
+#: A problem that began within this time of a route's errors may have caused them.
 _RELATED_MS: Final = 300_000
 _CAUSES: Final = {
     FailingRoute.CAUSE_ERROR_STATUS: "its application answers with a status of 500 or above",
@@ -63,7 +63,10 @@ def _cause(route: FailingRoute) -> str:
 
 
 def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) -> Iterator[ClusterProblem]:
-    """Yields one problem for each service with failing routes. `others` are the possible causes."""
+    """Yields one problem for each service with routes whose requests are failing.
+
+    `others` are the cluster's other problems, among which a cause is looked for.
+    """
     by_stack: dict[str, list[ClusterProblem]] = {}
     for problem in others:
         by_stack.setdefault(problem.stack, []).append(problem)
@@ -104,7 +107,10 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
 
 
 def link_starved_checks(snapshot: Snapshot, problems: Sequence[ClusterProblem]) -> list[ClusterProblem]:
-    """Makes the failed health checks of a throttled service follow from its requests, whose problem names the limit."""
+    """Returns `problems` with the failed health checks of CPU-throttled services marked as consequences.
+
+    Their cause becomes the service's problem about failing requests, because that problem names the CPU limit.
+    """
     causes = {}
     for service in snapshot.services.values():
         if service.failing_routes and not service.pending_delete and _worst(service).finding == TASK_FINDING_THROTTLED:
@@ -118,7 +124,7 @@ def _worst(service: Service) -> FailingRoute:
 
 
 def _follows(key: str, cause: str, problems: Mapping[str, ClusterProblem]) -> bool:
-    """Returns whether one problem is a consequence of another, however remote."""
+    """Returns whether the problem `key` is a direct or indirect consequence of the problem `cause`."""
     seen = set()
     while key in problems and key not in seen:
         seen.add(key)
@@ -127,7 +133,10 @@ def _follows(key: str, cause: str, problems: Mapping[str, ClusterProblem]) -> bo
 
 
 def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) -> Reason | None:
-    """Returns what is known beyond the symptom."""
+    """Returns the root cause of a route's failing requests if more than the symptom is known, or else None.
+
+    That cause is a missing dependency, a full disk, or a finding from the examination of a task.
+    """
     if _is_due_to_node(route) or not desired_tasks(service):
         return None
     symptom = _cause(route)
@@ -139,7 +148,10 @@ def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) ->
 
 
 def _full_disk(snapshot: Snapshot, service: Service, route: FailingRoute) -> ClusterProblem | None:
-    """Returns a full disk on a node that runs the service, or one that it seems to use."""
+    """Returns the problem of a full disk that may explain a route's errors, or None.
+
+    The disk is on a node that runs the service, or that runs another service which it seems to use.
+    """
     if route.cause not in IN_APPLICATION or route.finding:
         return None
     stack = snapshot.stack_name(service)
@@ -152,7 +164,7 @@ def _full_disk(snapshot: Snapshot, service: Service, route: FailingRoute) -> Clu
 
 
 def _diagnose(snapshot: Snapshot, service: Service, route: FailingRoute) -> tuple[str, str, str]:
-    """Returns the cause, the advice and the command."""
+    """Returns (cause, advice, command) for a failing route, based on its symptom alone."""
     name = quote(service.spec.annotations.name)
     cause = _cause(route)
     if _is_due_to_node(route):
@@ -190,7 +202,7 @@ def _connection_advice(route: FailingRoute) -> str:
 
 
 def _pod_names(snapshot: Snapshot, service: Service) -> list[str]:
-    """Returns the names of a service and of those that share its network. Any of them may answer its routes."""
+    """Returns the names of a service and of the sidecars that share its network, any of which may answer its routes."""
     name, stack = service.spec.annotations.name, snapshot.stack_name(service)
     members = snapshot.services_by_stack[stack] if stack else []
     specs = {each.spec.annotations.name: each.spec for each in members}
@@ -198,7 +210,10 @@ def _pod_names(snapshot: Snapshot, service: Service) -> list[str]:
 
 
 def _is_due_to_node(route: FailingRoute) -> bool:
-    """An application's own errors depend on what is asked, even if all those requests come through one node."""
+    """Returns whether a route's failures are attributed to the single ingress node through which they all came.
+
+    Error statuses from the application never are, because they depend on what is requested and not on the node.
+    """
     return bool(route.node_id) and route.cause != FailingRoute.CAUSE_ERROR_STATUS
 
 
@@ -213,7 +228,10 @@ def _follows_release(service: Service, route: FailingRoute) -> bool:
 def _possible_causes(
     snapshot: Snapshot, service: Service, route: FailingRoute, of_stack: Sequence[ClusterProblem]
 ) -> Iterator[str]:
-    """Yields the keys of the problems that would explain the errors, the most likely first. They need not exist."""
+    """Yields the keys of problems that would explain a route's errors, the most likely first.
+
+    The caller checks which of these problems actually exist.
+    """
     name, stack = service.spec.annotations.name, snapshot.stack_name(service)
     if is_stopped(service):
         yield f"stack/{stack}/stopped"
@@ -226,7 +244,8 @@ def _possible_causes(
     if stack and route.cause != FailingRoute.CAUSE_NO_TASK:
         members = [each for each in snapshot.services_by_stack[stack] if not is_job(each)]
         yield from _broken_dependencies(service, route, members, of_stack)
-    # A disk that has been filling for days was announced as a warning then. The outage is news.
+    # A disk that has been filling for days was announced long ago, as a warning. The outage needs its own notification,
+    # so only a recent disk problem counts as its cause.
     disk = _full_disk(snapshot, service, route)
     if disk and _is_related(disk.since_unix_ms, route):
         yield disk.key
@@ -237,7 +256,7 @@ def _possible_causes(
 
 
 def _explains(own: ClusterProblem, route: FailingRoute) -> bool:
-    """Returns whether another problem of the same service accounts for the errors."""
+    """Returns whether `own`, another problem of the same service, explains the errors of one of its routes."""
     if own.severity == Severity.CRITICAL:
         return True
     if own.key.endswith(("/update", "/maximum")) or route.cause == FailingRoute.CAUSE_ERROR_STATUS:
@@ -248,7 +267,10 @@ def _explains(own: ClusterProblem, route: FailingRoute) -> bool:
 def _broken_dependencies(
     service: Service, route: FailingRoute, members: Sequence[Service], of_stack: Sequence[ClusterProblem]
 ) -> Iterator[str]:
-    """Yields the outages of services that it seems to use, or that have failed at about the same time."""
+    """Yields the problem keys of outages in a service's stack that could explain the errors of its route.
+
+    An outage counts if the service seems to use the failed service, or if the outage began at about the same time.
+    """
     if not of_stack:
         return
     used = set(likely_dependencies(service, members, of_stack[0].stack))

@@ -1,4 +1,7 @@
-"""Finds why routes do not answer, or soon will not. A critical problem means that a route does not answer now."""
+"""Finds problems with certificates and ingress nodes that keep routes from answering, now or soon.
+
+A critical problem means that a route does not answer now.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ _WARNING, _CRITICAL = Severity.WARNING, Severity.CRITICAL
 
 
 def route_problems(snapshot: Snapshot) -> list[ClusterProblem]:
-    """Returns the problems of certificates and ingress nodes. Without routes there are none."""
+    """Returns the problems with routes' certificates, ingress nodes and trusted proxies.
+
+    A cluster without routes has none.
+    """
     routes = service_routes(snapshot.services.values())
     found = [*_node_problems(snapshot, routes), *_proxy_problems(snapshot)] if routes else []
     first_keys: dict[str, str] = {}
@@ -49,7 +55,7 @@ def _ingress_nodes(snapshot: Snapshot) -> list[Node]:
 
 
 def problem_of_service(snapshot: Snapshot, service: Service, finding: Finding) -> ClusterProblem:
-    """Returns a problem with a service's routes. It is critical unless the finding says otherwise."""
+    """Turns a finding about a service's routes into a `ClusterProblem`, which is critical by default."""
     name = service.spec.annotations.name
     return ClusterProblem(
         f"service/{name}/{finding.topic}",
@@ -109,7 +115,10 @@ def _node_problems(snapshot: Snapshot, routes: list[ServiceRoute]) -> Iterator[C
 
 
 def failure_summary(status: CertificateStatus, now_ms: int) -> str:
-    """Says what an error in obtaining a certificate means, as the rest of a sentence about its service."""
+    """Summarises a failure to obtain or renew a certificate, as in "has no certificate for shop.example.com".
+
+    The text continues a sentence that starts with the service's name.
+    """
     if status.is_provisional or not status.not_after_unix_ms:
         return f"has no certificate for {status.host}"
     return f"cannot renew {status.host} ({expiry(status.not_after_unix_ms - now_ms)})"

@@ -1,8 +1,9 @@
-"""Finds why services lack replicas. A service has one problem for each cause, however many tasks it affects.
+"""Finds the problems of services, such as missing replicas, crash loops and paused updates.
 
-A missing replica has many possible causes, and the failure of one service blocks others. So `_Check` first evaluates
-each service by its own tasks. The problems are then linked by `caused_by`: the paused members of a pod to the one that
-failed, and waiting services to the dependency that has a problem.
+A service has one problem for each cause, however many tasks the cause affects. A missing replica has many possible
+causes, and the failure of one service blocks others. So `_Check` first evaluates each service by its own tasks. The
+problems are then linked by `caused_by`: the paused members of a pod to the member that failed, and waiting services to
+the dependency that has a problem.
 """
 
 from __future__ import annotations
@@ -55,9 +56,10 @@ _EXITS: Final = (TASK_STATE_COMPLETE, *_FAILURES)
 def service_problems(
     snapshot: Snapshot, node_problems: Mapping[str, ClusterProblem], settled: set[str]
 ) -> list[ClusterProblem]:
-    """Returns the problems of services and standalone containers, given those of the nodes by their IDs.
+    """Returns the problems of all services and standalone containers.
 
-    Skips the services in `settled`, and adds those that stay well until they change.
+    `node_problems` has the problems of the nodes by node ID, to link to as causes. Services whose IDs are in `settled`
+    are skipped. The IDs of services that have no problem, and cannot get one without changing, are added to `settled`.
     """
     unsettled = (each for key, each in snapshot.services.items() if key not in settled and not is_standalone(each))
     services = [(each, snapshot.tasks_by_service[each.id]) for each in unsettled]
@@ -71,7 +73,7 @@ def service_problems(
 
 
 def _stop_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields one reminder for each stack with stopped services, so that none is forgotten."""
+    """Yields a warning for each stack with stopped services, as a reminder to start them again."""
     by_stack: dict[str, list[Service]] = {}
     for service in snapshot.services.values():
         if is_stopped(service) and not service.pending_delete:
@@ -101,7 +103,7 @@ def _add_dependency_problems(checks: Sequence[_Check], found: Mapping[str, list[
         for each in check.service.spec.depends_on:
             dependants.setdefault(each.service, []).append(check)
     undecided = set(waiting)
-    # Each pass finds the services that wait for those of the last one.
+    # Each pass handles the services that wait for a service which got a problem in the previous pass.
     while waiting:
         dependency_problems = {check: check.dependency_problem(found) for check in waiting}
         following: list[_Check] = []
@@ -114,12 +116,15 @@ def _add_dependency_problems(checks: Sequence[_Check], found: Mapping[str, list[
 
 
 def _topic(problem: ClusterProblem) -> str:
-    """Returns the `Finding.topic` of a service's problem."""
+    """Returns the topic of a service's problem, such as "crash", which is the last part of its key."""
     return problem.key.rpartition("/")[2]
 
 
 def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[ClusterProblem]]) -> None:
-    """Gives the pauses of a pod's members one cause: the problem of a member, or else the pause of its main service."""
+    """Links the paused updates of a pod's members to a single cause, by setting `caused_by` in `found`.
+
+    That cause is a member's own problem, or else the pause of the pod's main service.
+    """
     paused = {each.spec.annotations.name: each.spec for each in services if each.update_status.state in PAUSED}
     pods: dict[str, list[ClusterProblem]] = {}
     for name, spec in paused.items():
@@ -128,7 +133,7 @@ def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[Clus
         if found[name] and _topic(found[name][-1]) == "update":
             pods.setdefault(main, []).append(found[name][-1])
     for main, pauses in pods.items():
-        # A pause with a known cause explains the others best. Among equals, the main service's stands for the pod.
+        # A pause with a known cause explains the other pauses best. Among equals, prefer that of the main service.
         candidates = [each for each in pauses if each.caused_by] or pauses
         of_main = [each for each in candidates if each.name == main]
         first = of_main[0] if of_main else candidates[0]
@@ -138,7 +143,7 @@ def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[Clus
 
 
 class _Check:
-    """The rules for one service."""
+    """Examines one service or standalone container and its tasks, and produces its problems."""
 
     def __init__(
         self, snapshot: Snapshot, node_problems: Mapping[str, ClusterProblem], service: Service, tasks: Sequence[Task]
@@ -153,7 +158,7 @@ class _Check:
         #: The tasks that should run.
         self._live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
         down = snapshot.down
-        #: Those that do, by their IDs.
+        #: The live tasks that are actually running on a node that is up, by their IDs.
         self._running = {
             task.id: task for task in self._live if task.status.state == TASK_STATE_RUNNING and task.node_id not in down
         }
@@ -161,7 +166,7 @@ class _Check:
         self._unsteady = {task.id for task in self._running.values() if task.restart_count and self._is_unsteady(task)}
 
     def problems(self) -> list[ClusterProblem]:
-        """Returns one problem for each cause."""
+        """Returns the service's problems, one for each distinct cause. A problem with its update comes last."""
         if self.service.reconcile_error:
             return [self._problem(service_wording.reconcile_error(self.service))]
         if self.service.pending_delete or self.service.is_skipped or is_stopped(self.service):
@@ -183,13 +188,16 @@ class _Check:
         return problems
 
     def is_steady(self) -> bool:
-        """Returns whether nothing is under way that time alone could turn into a problem."""
+        """Returns whether the service is in a steady state, which cannot become a problem just by time passing."""
         is_complete = is_job(self.service) or len(self._live) >= self._expected_tasks()
         may_wait = self._unsteady or is_waiting(self.service) or active_run(self.service)
         return is_complete and len(self._running) == len(self._live) and not may_wait
 
     def _expected_tasks(self) -> int:
-        """A global service without an eligible node desires no task, but that is a problem too."""
+        """Returns how many live tasks the service should have.
+
+        A global service is expected to have at least one, because having no eligible node is a problem too.
+        """
         return max(self._desired, 1) if is_global(self.service) else self._desired
 
     def _problem(self, finding: Finding) -> ClusterProblem:
@@ -223,7 +231,7 @@ class _Check:
         )
 
     def _first_node_problem(self, node_ids: Iterable[str]) -> str:
-        """Returns the key of the problem of the first node that has one."""
+        """Returns the problem key of the first of these nodes that has a problem, or an empty string."""
         return next((self._node_problems[each].key for each in node_ids if each in self._node_problems), "")
 
     # ---- tasks that ended ------------------------------------------------------------------------
@@ -237,12 +245,18 @@ class _Check:
         return exits
 
     def _exits(self, live: Task) -> list[Task]:
-        """Returns the consecutive exits in a live task's slot, as far as they are known, newest first."""
+        """Returns the tasks that have exited consecutively in a live task's slot, newest first.
+
+        Only tasks that are still in the slot's history are included.
+        """
         count = _exit_count(live)
         return self._exits_by_slot.get(slot_of(live), [])[:count] if count else []
 
     def _is_unsteady(self, task: Task) -> bool:
-        """Returns whether a restarted task has yet to settle. In a crash loop, it must outlast its predecessors."""
+        """Returns whether a restarted task has not yet run long enough to count as recovered from its crashes.
+
+        In a crash loop, the task must run considerably longer than its predecessors did.
+        """
         up_ms = self._now_ms - (task.status.container.started_at_unix_ms or task.running_since_unix_ms)
         if up_ms >= defaults.RESTART_BACKOFF_RESET_MS:
             return False
@@ -251,7 +265,7 @@ class _Check:
             return False  # its predecessor did not crash
         if task.restart_count == 1:  # a single crash is not a loop
             return up_ms < defaults.STATUS_SETTLE_MS
-        # How long a task lasted under other resource limits says nothing about this one.
+        # How long an earlier task ran under other resource limits says nothing about this task.
         comparable = [] if task.limits_version else [each for each in exits if not each.limits_version]
         short_runs_ms = (each for each in map(uptime_ms, comparable) if each < defaults.RESTART_BACKOFF_RESET_MS)
         return up_ms < defaults.STATUS_SETTLE_MS + 2 * max(short_runs_ms, default=0)
@@ -261,7 +275,10 @@ class _Check:
         return not_restarted(self.service, self._live, ended)
 
     def _given_up(self) -> Finding | None:
-        """Finds slots that have failed for good."""
+        """Returns a finding if a slot has failed and will not be restarted, or else None.
+
+        For a scheduled job, the finding is about its failed or missed runs instead.
+        """
         if is_scheduled(self.service):
             return run_finding(self._snapshot, self.service)
         if is_job(self.service):
@@ -277,9 +294,12 @@ class _Check:
         return service_wording.given_up(self._snapshot, self.service, last, summary) if last else None
 
     def _memory_kills(self) -> Finding | None:
-        """Counts the recent kills since the last update, which may have raised the limit."""
+        """Returns a finding if the service's tasks have been OOM-killed repeatedly of late, or else None.
+
+        Only kills since the last update count, because that update may have raised the memory limit.
+        """
         since_ms = max(self._now_ms - defaults.STATUS_RECENT_MS, self.service.update_status.started_at_unix_ms)
-        # The time and number of kills, by task. Events remember the tasks that are gone.
+        # The time and number of kills, by task ID. Events supply the kills of tasks that no longer exist.
         kills = {key: (at_ms, 1) for key, at_ms in self._snapshot.memory_kills.get(self.name, {}).items()}
         for task in self._tasks:
             if task.status.reason == types.FAILURE_REASON_OOM:
@@ -297,7 +317,10 @@ class _Check:
     # ---- tasks that should run -------------------------------------------------------------------
 
     def _unhealthy(self) -> Finding | None:
-        """Finds an unhealthy standalone container. Unlike a service's task, it keeps running."""
+        """Returns a finding if this is a standalone container that fails its health check, or else None.
+
+        Unlike the task of a service, an unhealthy standalone container keeps running.
+        """
         if is_standalone(self.service):
             for task in self._running.values():
                 if task.status.health.state == types.HEALTH_STATE_UNHEALTHY:
@@ -311,7 +334,10 @@ class _Check:
         return replace(service_wording.unhealthy(self.service, cause), task=task)
 
     def _suspects(self) -> Iterator[Task]:
-        """Yields the live tasks that are worth a closer look. That look is too slow for all tasks of a large deploy."""
+        """Yields the live tasks that may have a problem, and that `_check_task` should therefore examine.
+
+        Examining every task would be too slow during a large deploy.
+        """
         if len(self._running) == len(self._live) and not self._unsteady:
             return
         recent_ms = self._now_ms - defaults.STATUS_UNASSIGNED_MS
@@ -322,7 +348,7 @@ class _Check:
             if task.id in self._running:
                 is_suspect = task.id in self._unsteady
             elif state <= types.TASK_STATE_PENDING and not task.restart_count:
-                # One task stands for all that are pending for the same reason.
+                # Examine only one of all the tasks that are pending for the same reason.
                 is_suspect = task.status.message not in reasons
                 reasons.add(task.status.message)
             else:
@@ -352,7 +378,7 @@ class _Check:
         return self._slow(task)
 
     def _awaited_node_problem(self, task: Task) -> str:
-        """Returns the problem of a node that a pending task waits for, or an empty string."""
+        """Returns the problem key of an unready node that a pending task is waiting for, or an empty string."""
         unready = service_wording.unready_node_ids(task)
         # The scheduler records only its first objection to a node, and checks readiness first. So an unready node may
         # be unsuitable anyway, for example by a constraint. It is blamed only if it has the task's volume, if all nodes
@@ -368,7 +394,10 @@ class _Check:
         return {task.node_id for task in self._tasks}
 
     def _slow(self, task: Task) -> Finding | None:
-        """Catches whatever else keeps a task from running."""
+        """Returns a finding for a task that fails its health checks while starting, or is slow to start, or None.
+
+        This is the fallback for tasks that no more specific rule explains.
+        """
         status = task.status
         name = self._snapshot.task_name(task)
         up_ms = self._now_ms - status.container.started_at_unix_ms
@@ -393,7 +422,10 @@ class _Check:
     # ---- the service as a whole ------------------------------------------------------------------
 
     def _without_tasks(self) -> Finding | None:
-        """Explains replicas that do not even have a task."""
+        """Returns a finding if the service has replicas for which no task exists at all, or else None.
+
+        Examples are a sidecar whose main service was removed, and a global service without an eligible node.
+        """
         service = self.service
         target = sidecar_target(service.spec.task)
         waits_in_pod = is_waiting(service) and bool(target)
@@ -445,7 +477,11 @@ class _Check:
         return service_wording.rolled_back(self._snapshot, service, failed)
 
     def _paused_update(self, caused_by: str) -> Finding:
-        """Adds the crash to a pause that no other problem explains, because the failed task has not been restarted."""
+        """Returns the finding for the service's paused update or rollback.
+
+        If no other problem explains the pause, the finding names the task that crashed. That task has no problem of its
+        own, because it has not been restarted.
+        """
         finding = service_wording.paused_update(self.service, caused_by)
         failed = (each for each in self._tasks if each.status.state in _FAILURES)
         crashed = last_exit(each for each in failed if belongs_to(each, self.service))
@@ -459,12 +495,18 @@ class _Check:
         return replace(finding, cause=f"{finding.cause} ({name}: {why})", task=crashed)
 
     def _follows_canary(self) -> bool:
-        """Returns whether its stack has a canary, which its dependants may wait for as long as the user likes."""
+        """Returns whether the service's stack is waiting for a canary to be promoted.
+
+        Dependent services may then wait for as long as the user likes, without that being a problem.
+        """
         stack = self._snapshot.stacks.get(self.service.stack_id)
         return stack is not None and stack.current.phase == ROLLOUT_PHASE_CANARY
 
     def dependency_problem(self, found: Mapping[str, list[ClusterProblem]]) -> ClusterProblem | None:
-        """Returns a problem if the service waits for one that has a problem, or has waited for too long."""
+        """Returns a problem if the service waits for a dependency that has a problem, or has waited too long.
+
+        `found` has the problems found so far, by service name.
+        """
         service = self.service
         if is_stopped(service) or any(_topic(problem) in (_LOST_MAIN_SERVICE, "move") for problem in found[self.name]):
             return None
@@ -488,14 +530,15 @@ class _Check:
             finding = replace(finding, summary="has an update that waits for a dependency", advice=advice)
         if cause is None:
             return self._problem(replace(finding, severity=Severity.WARNING))
-        if cause.caused_by and _topic(cause) == "dependency":  # a chain may be too long to nest
+        # Link to the root cause, because a chain of dependencies may be too long to nest.
+        if cause.caused_by and _topic(cause) == "dependency":
             finding = replace(finding, command=cause.command, repair=cause.repair)
             return self._problem(replace(finding, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
 
 
 def _exit_count(live: Task) -> int:
-    """Returns how many tasks in a row have ended in the slot of a live task, including that task."""
+    """Returns how many tasks in a row have ended in a live task's slot, including the task itself if it has ended."""
     return live.restart_count + 1 if live.status.state in _EXITS else live.restart_count
 
 

@@ -1,4 +1,7 @@
-"""Puts the troubles of a service into words. `service_problems` decides which of them apply."""
+"""Builds the summary, cause and advice for each kind of problem that a service can have.
+
+The module `service_problems` decides which of them apply.
+"""
 
 from __future__ import annotations
 
@@ -30,17 +33,17 @@ _MIB: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The part of a `ClusterProblem` that depends on what is wrong with a service."""
+    """A description of one thing that is wrong with a service, from which a `ClusterProblem` is built."""
 
     #: The last part of the problem's key. A service has at most one problem of each topic.
     topic: str
     summary: str
     cause: str
     advice: str
-    #: It must be safe to paste: one that can lose data or spread a failure belongs in `advice`.
-    #: The default is `orch explain`.
+    #: The suggested command, by default `orch explain`. It must be safe to paste, so a command that can lose data or
+    #: spread a failure belongs in `advice`.
     command: str = ""
-    #: The default is critical if no replica serves, and otherwise a warning.
+    #: None means critical if no replica serves, and otherwise a warning.
     severity: Severity | None = None
     #: The task that `cause` is about, if it has failed.
     task: Task | None = None
@@ -62,7 +65,7 @@ def _rollback(service: Service) -> Repair:
 
 
 def reconcile_error(service: Service) -> Finding:
-    """Describes a service that the control loops have set aside."""
+    """Returns the finding for a service that the leader's control loops have failed to process."""
     return Finding(
         RECONCILE_ERROR_TOPIC,
         "has a reconcile error",
@@ -76,7 +79,10 @@ def reconcile_error(service: Service) -> Finding:
 
 
 def failure(snapshot: Snapshot, service: Service, task: Task, times: int) -> Finding:
-    """Describes the last of some consecutive failures."""
+    """Returns the finding for a failed task, the latest of `times` consecutive failures in its slot.
+
+    The wording depends on the reason, such as a crash, a missing image or lack of memory.
+    """
     repeats = f", {times} times in a row" if times > 1 else ""
     cause = f"{snapshot.task_name(task)} on {snapshot.node_name(task.node_id)}{repeats}: {failure_text(task)}"
     return replace(_failure_by_reason(service, task, cause, is_repeated=times > 1), task=task)
@@ -92,7 +98,8 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
         image = task.spec.container.image
         advice = "Check its name and tag, and run `orch login` if it is private."
         command = f"orch pull {quote(image)}"
-        # Such an image came from no registry, and a pull could fetch a stranger's image of the same name.
+        # An image that is pinned by ID came from no registry, and a pull could fetch a stranger's image of the same
+        # name.
         if task.spec.container.image_digest.startswith("sha256:"):
             advice = "Bring back a node that has it, or build or load it and deploy again."
             command = "orch image ls"
@@ -109,20 +116,20 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
 
 
 def crash(service: Service, cause: str, *, is_repeated: bool) -> Finding:
-    """Describes an application that ends with an error."""
+    """Returns the finding for a service whose application has crashed, once or repeatedly."""
     summary = "keeps crashing" if is_repeated else "has just crashed"
     advice = "Find the error in its output. It is restarted meanwhile."
     return Finding("crash", summary, cause, advice, _logs_command(service))
 
 
 def unhealthy(service: Service, cause: str) -> Finding:
-    """Describes a failing health check."""
+    """Returns the finding for a service that fails its health check."""
     advice = "Check the application and its healthcheck."
     return Finding("health", "fails its health check", cause, advice, _logs_command(service))
 
 
 def out_of_memory(service: Service, cause: str) -> Finding:
-    """Describes kills for lack of memory."""
+    """Returns the finding for a service whose tasks were OOM-killed, with advice to give it more memory."""
     limit = service.spec.task.resources.limits.memory_bytes
     if not limit or is_standalone(service):
         advice = "Give it more memory, or make it use less."
@@ -136,7 +143,7 @@ def out_of_memory(service: Service, cause: str) -> Finding:
 
 
 def given_up(snapshot: Snapshot, service: Service, task: Task, summary: str) -> Finding:
-    """Describes a failed task that the restart policy does not replace."""
+    """Returns the finding for a failed task that the restart policy will not replace."""
     cause = failure(snapshot, service, task, task.restart_count + 1).cause
     return Finding(
         "failed",
@@ -153,7 +160,7 @@ def given_up(snapshot: Snapshot, service: Service, task: Task, summary: str) -> 
 
 
 def on_down_node(snapshot: Snapshot, task: Task) -> Finding:
-    """Describes a task that keeps its slot while its node is down."""
+    """Returns the finding for a task on a node that is down, which keeps its slot until its grace period ends."""
     node = snapshot.node_name(task.node_id)
     left_ms = snapshot.replaced_at_unix_ms(task) - snapshot.now_unix_ms
     return Finding(
@@ -166,7 +173,7 @@ def on_down_node(snapshot: Snapshot, task: Task) -> Finding:
 
 
 def refusal_text(snapshot: Snapshot, task: Task, refusal: Refusal) -> str:
-    """Says what the scheduler has against some nodes, such as ``node-1, node-2: insufficient memory``."""
+    """Describes why the scheduler refused some nodes for a task, as in ``node-1, node-2: insufficient memory``."""
     names = ", ".join(sorted(map(snapshot.node_name, refusal.node_ids)))
     others = refusal.node_count - len(refusal.node_ids)
     if others > 0:
@@ -193,12 +200,15 @@ def _reservations(task: Task) -> str:
 
 
 def unready_node_ids(task: Task) -> list[str]:
-    """Returns the nodes that the scheduler has refused for a task because they take no tasks at all."""
+    """Returns the IDs of the nodes that the scheduler refused for a task because they accept no tasks at all."""
     return [node_id for each in task.refusals if each.filter == "ready" for node_id in each.node_ids]
 
 
 def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
-    """Describes a task for which the scheduler finds no node. `caused_by` is the problem of a node that would do."""
+    """Returns the finding for a task for which the scheduler finds no node.
+
+    `caused_by` is the problem key of a node that could otherwise run the task, or empty.
+    """
     refusals = sorted(task.refusals, key=lambda each: each.filter != "resource")
     reasons = "; ".join(refusal_text(snapshot, task, each) for each in refusals)
     cause = f"{snapshot.task_name(task)} cannot be placed: {reasons or task.status.error or task.status.message}"
@@ -272,7 +282,7 @@ def _without_node(task: Task, cause: str) -> Finding:
 
 
 def away_from_data(service: Service) -> Finding:
-    """Describes a release that waits for the move of a volume."""
+    """Returns the finding for a release that cannot start until a volume is moved to an eligible node."""
     return Finding(
         "move",
         "has a release that waits for a volume",
@@ -283,14 +293,17 @@ def away_from_data(service: Service) -> Finding:
 
 
 def paused_update(service: Service, caused_by: str) -> Finding:
-    """Describes a paused update or rollback. `caused_by` is the service's problem that has paused it, if any."""
+    """Returns the finding for a paused update or rollback.
+
+    `caused_by` is the key of the service's problem that caused the pause, or empty.
+    """
     status = service.update_status
     is_update = status.state == types.UPDATE_STATE_PAUSED
     advice = "Continue it when you are ready."
     command = f"orch rollout resume {_name(service)}"
     has_failed = bool(caused_by) or is_paused_by_failure(service)
     should_roll_back = has_failed and is_update and can_roll_back(service)
-    # After a failure, resuming would spread it, so that command moves into the advice.
+    # After a failure, resuming would spread the failure, so that command is only mentioned in the advice.
     if should_roll_back:
         advice = f"Roll back, or deploy a corrected revision. `{command}` continues despite the failure."
         command = f"orch service rollback {_name(service)}"
@@ -311,7 +324,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
 
 
 def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
-    """Describes a new revision whose dependency has been rolled back."""
+    """Returns the finding for a new revision that will not start, because its dependency was rolled back."""
     stack = snapshot.stack_name(service)
     return Finding(
         "dependency",
@@ -326,7 +339,7 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
 
 
 def failing_requests(service: Service) -> Finding:
-    """Describes a new revision that has failed for its answers, and has not been rolled back."""
+    """Returns the finding for a new revision that failed error-rate analysis and has not been rolled back."""
     stack = service.spec.annotations.labels.get(NAMESPACE_LABEL, "")
     return Finding(
         "update",
@@ -342,7 +355,11 @@ def failing_requests(service: Service) -> Finding:
 
 
 def unless_it_undoes_a_rollback(snapshot: Snapshot, service: Service, finding: Finding) -> Finding:
-    """Replaces the advice to roll back if a stack's rollback has failed. That would restore what was just given up."""
+    """Returns a finding with its advice to roll back replaced, if the stack's release is itself a rollback.
+
+    Rolling back again would restore the release that the user has just given up. Any other finding is returned
+    unchanged.
+    """
     stack = snapshot.stacks.get(service.stack_id)
     rolls_back = finding.repair and finding.repair.kind in (RepairKind.ROLL_BACK_SERVICE, RepairKind.ROLL_BACK_STACK)
     if not rolls_back or stack is None or not stack.current.restored_release:
@@ -356,7 +373,10 @@ def unless_it_undoes_a_rollback(snapshot: Snapshot, service: Service, finding: F
 
 
 def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Finding:
-    """Describes an automatic rollback. `failed` is a task of the abandoned revision."""
+    """Returns the finding for a service whose update was rolled back automatically.
+
+    `failed` is a failed task of the abandoned revision, if one is known.
+    """
     cause = request_failure(service) or "the new revision did not come up"
     if service.rolls_with_pod and not failed and not request_failure(service):
         cause = f"the new revision of its pod with {sidecar_target(service.spec.task)} failed"
@@ -376,7 +396,10 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
 
 
 def at_maximum(service: Service) -> Finding | None:
-    """Describes an autoscaled service that has needed more than its `max` for the scale-down delay."""
+    """Returns a finding if an autoscaled service is at its `max` and needs more replicas, or else None.
+
+    The need must have lasted for the scale-down delay.
+    """
     config = service.spec.autoscale
     since_ms = service.autoscale.short_since_unix_ms
     if not since_ms or service.spec.mode.replicated.replicas != config.max_replicas:

@@ -1,4 +1,4 @@
-"""The state of a cluster at one moment."""
+"""A read-only view of a cluster's state at one moment, from which problems and explanations are derived."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from orch_proto.types_pb2 import FAILURE_REASON_OOM
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What one user may see of a cluster. Objects are keyed by their IDs, and may be brief (`ListRequest.brief`)."""
+    """The state of a cluster at one moment, limited to what one user may see.
+
+    Objects are keyed by their IDs, and may be in their abridged form (`ListRequest.brief`).
+    """
 
     now_unix_ms: int
     info: ClusterInfoResponse = field(default_factory=ClusterInfoResponse)
@@ -30,13 +33,14 @@ class Snapshot:
     stacks: Mapping[str, Stack] = field(default_factory=dict)
     services: Mapping[str, Service] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
-    #: Recent events above the level of details, oldest first. They reach further back than the finished tasks do.
+    #: Recent events, except those of the level "detail", oldest first. They reach further back than finished tasks do.
     events: Sequence[ClusterEvent] = ()
-    #: The `tasks` by their services' IDs, if the caller keeps them so. Replace only the groups that change.
+    #: The `tasks` by service ID and task ID, if the caller already keeps them that way. Between snapshots, replace only
+    #: the groups that change.
     task_groups: Mapping[str, Mapping[str, Task]] | None = None
-    #: The leader's latest reason for the count of an autoscaled service that is being explained, by its ID.
+    #: The leader's latest reason for the replica count of an autoscaled service that is being explained, by service ID.
     autoscaling: Mapping[str, str] = field(default_factory=dict)
-    #: How long a failed or missed run stays a problem after the next run has started, even if that one succeeds.
+    #: How long a job's failed or missed run stays a problem after the next run has started, even if that run succeeds.
     run_trouble_lasts_ms: int = 0
 
     @cached_property
@@ -46,7 +50,7 @@ class Snapshot:
 
     @cached_property
     def services_by_stack(self) -> Mapping[str, Sequence[Service]]:
-        """The services by `stack_name`."""
+        """The services, grouped by the name of their stack. Services without a stack are under ""."""
         found: dict[str, list[Service]] = {}
         for service in self.services.values():
             found.setdefault(self.stack_name(service), []).append(service)
@@ -60,7 +64,10 @@ class Snapshot:
 
     @cached_property
     def groups(self) -> Mapping[str, Mapping[str, Task]]:
-        """The `task_groups`, which are made if they were not given. A group's service may be unknown."""
+        """The tasks by service ID and task ID: `task_groups` if it was given, or else computed from `tasks`.
+
+        A service ID may be missing from `services`.
+        """
         if self.task_groups is not None:
             return self.task_groups
         grouped: dict[str, dict[str, Task]] = {}
@@ -70,17 +77,21 @@ class Snapshot:
 
     @cached_property
     def tasks_by_service(self) -> Mapping[str, Sequence[Task]]:
-        """The tasks of each service, including finished ones."""
+        """The tasks of each service, including finished tasks, by service ID."""
         return {key: [*self.groups.get(key, {}).values()] for key in self.services}
 
     @cached_property
     def down(self) -> Mapping[str, Node]:
-        """The nodes that are down."""
+        """The nodes that are down, by ID."""
         return down_nodes(self.nodes.values())
 
     @cached_property
     def containers(self) -> Sequence[tuple[Service, Sequence[Task]]]:
-        """The standalone containers, with their tasks. Lists omit their services, so these are used instead."""
+        """The standalone containers, each as (service, its tasks).
+
+        Service lists omit standalone containers, so each service here is reconstructed from the container's latest
+        task.
+        """
         found = []
         for service_id, group in self.groups.items():
             known = self.services.get(service_id)
@@ -98,12 +109,12 @@ class Snapshot:
 
     @cached_property
     def services_and_containers(self) -> Mapping[str, Service]:
-        """The `services`, and those that represent the `containers`."""
+        """All services by ID, including the reconstructed services that represent standalone containers."""
         return {**self.services, **{service.id: service for service, _ in self.containers}}
 
     @cached_property
     def memory_kills(self) -> Mapping[str, Mapping[str, int]]:
-        """By service name and task ID: when the events say that the task last ran out of memory."""
+        """When each task last ran out of memory according to the events, in Unix ms, by service name and task ID."""
         found: dict[str, dict[str, int]] = {}
         for event in self.events:
             if event.failure == FAILURE_REASON_OOM or event.action == "out of memory":
@@ -112,7 +123,7 @@ class Snapshot:
 
     @cached_property
     def _outputs(self) -> Mapping[object, str]:
-        """The output of failed tasks, both by task ID and by service and reason."""
+        """The last output of failed tasks, keyed both by task ID and by (service name, failure reason)."""
         outputs: dict[object, str] = {}
         for event in self.events:
             if event.action in ("failed", "rejected"):
@@ -135,12 +146,16 @@ class Snapshot:
         return services[0] if services else None
 
     def stack_of_volume(self, volume: str) -> str:
-        """Returns the stack of the `mounting_service`, or an empty string."""
+        """Returns the name of the stack of a service that mounts a volume, or an empty string."""
         service = self.mounting_service(volume)
         return self.stack_name(service) if service else ""
 
     def last_output(self, task: Task) -> str:
-        """Returns the last output of a failed task. Of replicas that fail together, only one has a notable event."""
+        """Returns the last output of a failed task from the events, or an empty string.
+
+        When replicas fail together, the snapshot has an event for only one of them. The output of a task of the same
+        service that failed for the same reason is then used.
+        """
         return self._outputs.get(task.id, self._outputs.get((task.service_name, failure_text(task)), ""))
 
     def node_name(self, node_id: str) -> str:
@@ -159,6 +174,6 @@ class Snapshot:
         return slot_name(task) if task.slot else task.service_name
 
     def replaced_at_unix_ms(self, task: Task) -> int:
-        """Returns when orch gives up a task on a node that is down."""
+        """Returns the time at which a task on a down node is given up and replaced."""
         service = self.services.get(task.service_id)
         return given_up_at_ms(self.nodes[task.node_id], service.spec.task if service else task.spec)

@@ -1,4 +1,7 @@
-"""Finds the standbys that are missing, failing or too old, and the volumes that await a conversion."""
+"""Finds volumes whose standby is missing, failing or too old, or that await conversion to or from btrfs.
+
+A standby is a recent snapshot of a volume on another node.
+"""
 
 from __future__ import annotations
 
@@ -16,36 +19,39 @@ from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 
 
 def is_standby_overdue(volume: VolumeProtection, now_ms: int) -> bool:
-    """Returns whether a volume has a standby that is twice as old as promised."""
+    """Returns whether a volume's standby snapshot is at least twice as old as its configured interval."""
     standby = volume.copy.standby
     return bool(standby.snapshot_id) and 0 < 2 * volume.standby_ms <= now_ms - standby.taken_at_unix_ms
 
 
 def lacks_protection(volume: VolumeProtection, now_ms: int) -> bool:
-    """Returns whether a copy awaits its conversion, or its standby is missing, failing or overdue."""
+    """Returns whether a volume's standby is missing, failing or overdue, or the volume awaits a btrfs conversion."""
     standby = volume.copy.standby
     is_unsound = not standby.snapshot_id or standby.HasField("failure") or is_standby_overdue(volume, now_ms)
     return volume.needs_conversion or (bool(volume.standby_ms) and is_unsound)
 
 
 def stranded_standby(snapshot: Snapshot, volume: str) -> VolumeProtection | None:
-    """Returns the protection of a volume that is out of reach, if it has a standby."""
+    """Returns the protection record of an unreachable or lost volume if it has a standby, or else None."""
     found = (each for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
     return next((each for each in found if each.copy.standby.snapshot_id), None)
 
 
 class OutageAdvice(NamedTuple):
-    """What to do about a volume whose node is silent."""
+    """Advice for the operator about a volume whose node does not respond."""
 
     text: str
-    #: One that works now and loses no data.
+    #: A suggested command that works now and loses no data.
     command: str
     #: Whether a person should consider a failover.
     offers_failover: bool = False
 
 
 def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id: str) -> OutageAdvice:
-    """Returns the advice for a volume on a silent node. `standby_node_id` is empty if it has no standby."""
+    """Returns the advice for a volume whose node does not respond: wait, fail over or restore a backup.
+
+    `standby_node_id` is the node with the volume's standby, or empty if it has none.
+    """
     node = snapshot.node_name(node_id)
     bring_back = f"Bring {node} back, which loses nothing."
     if not standby_node_id:
@@ -68,13 +74,16 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
 
 
 def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
-    """Yields at most one problem for each copy. `nodes` has the problems of the nodes by their IDs."""
+    """Yields a problem for each volume copy that lacks a current standby, awaits conversion or is on a down node.
+
+    `nodes` has the problems of the nodes by node ID, to link to as causes.
+    """
     for volume in snapshot.info.troubled_volumes:
         copy = volume.copy
         if copy.state == VOLUME_COPY_STATE_LOST:
-            continue  # that is a problem of its own
+            continue  # a lost copy is reported as a separate problem
         if not lacks_protection(volume, snapshot.now_unix_ms) and copy.node_id not in snapshot.down:
-            continue  # its node has yet to connect to a new leader
+            continue  # its node is not down, but has yet to connect to a new leader
         about = ClusterProblem(
             f"volume/{copy.id}/protection",
             Severity.WARNING,

@@ -1,4 +1,4 @@
-"""Finds an upgrade that has begun and is not finished."""
+"""Detects a cluster upgrade that has begun and is not finished."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from orch_model.status.snapshot import Snapshot
 
 
 def upgrade_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields a problem while a node is older than a manager."""
+    """Yields a problem if any node runs an older version of orch than the newest manager."""
     info, nodes = snapshot.info, snapshot.nodes
     versions = {key: node.description.engine.version for key, node in nodes.items()}
-    # Only managers set the standard, because a worker could claim any version.
+    # Only the managers' versions set the target, because a worker could claim any version.
     newest = max((versions.get(each.node_id, "") for each in info.members), key=compatibility.version_key, default="")
     older = {version for version in set(versions.values()) if version and compatibility.is_newer(newest, version)}
     behind = [nodes[key] for key, version in versions.items() if version in older]

@@ -1,4 +1,4 @@
-"""Finds the users who are about to lose their access, or have lost it."""
+"""Finds the users whose client certificates are about to expire, or have expired."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ def last_certificate(user: User) -> UserCertificate:
 
 
 def warning_start_unix_ms(user: User) -> int:
-    """Returns when a user's expiry becomes a problem. It stays one until an admin renews or removes the user."""
+    """Returns the time from which a user's upcoming certificate expiry is reported as a problem.
+
+    It remains a problem until an admin renews or removes the user.
+    """
     margin_ms = min(int(_lifetime_ms(user) * defaults.USER_WARNING_SHARE), defaults.USER_WARNING_MAX_MS)
     return last_certificate(user).not_after_unix_ms - margin_ms
 
@@ -29,14 +32,17 @@ def _lifetime_ms(user: User) -> int:
 
 
 def user_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    """Yields a problem for each user that the manager has listed."""
+    """Yields a problem for each user whose certificate the manager has listed as expiring or expired."""
     for user in snapshot.info.expiring_users:
-        # With another role or team, the command would revoke the certificate that still works.
+        # Repeat the user's role or team. With a different one, the command would revoke the certificate that still
+        # works.
         access = ("--team", stated_name(user.team)) if user.team else ("--role", user.role)
         lifetime = format_duration_ms(_lifetime_ms(user))
         expiry_ms = last_certificate(user).not_after_unix_ms
-        file = f"{user.name}-{expiry_ms // 1000}.orch-context"  # the command does not overwrite an earlier file
-        verb = "renew" if expiry_ms > snapshot.now_unix_ms else "create"  # a user ends with the last certificate
+        # The name is unique, because the command does not overwrite an earlier file.
+        file = f"{user.name}-{expiry_ms // 1000}.orch-context"
+        # A user ceases to exist when the last certificate expires.
+        verb = "renew" if expiry_ms > snapshot.now_unix_ms else "create"
         yield ClusterProblem(
             f"user/{user.name}",
             Severity.WARNING,

@@ -14,7 +14,7 @@ _Scope = ChainMap[str, Any]
 
 
 def _and(*values: Any) -> Any:
-    """Returns the first empty value or else the last one, as in Go."""
+    """Implements Go's template function ``and``: returns the first empty value, or else the last value."""
     for value in values:
         if not value:
             return value
@@ -22,7 +22,7 @@ def _and(*values: Any) -> Any:
 
 
 def _or(*values: Any) -> Any:
-    """Returns the first value that is not empty or else the last one, as in Go."""
+    """Implements Go's template function ``or``: returns the first non-empty value, or else the last value."""
     for value in values:
         if value:
             return value
@@ -40,7 +40,7 @@ LOGIC: Final[Functions] = {
 
 
 def go_text(value: object) -> str:
-    """Formats a JSON value as Go prints it."""
+    """Formats a JSON value as Go's templates print it, such as ``[a b]``, ``map[k:v]`` or ``<no value>``."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list):
@@ -53,7 +53,11 @@ def go_text(value: object) -> str:
 
 
 class TemplateRenderer:
-    """Renders templates with a set of functions. `follow` returns what a chain of field names selects from a value."""
+    """Renders parsed Go templates, with a given set of template functions.
+
+    `follow` resolves field access such as ``.A.B``: it takes a value and the field names, and returns the selected
+    value.
+    """
 
     def __init__(self, functions: Functions, follow: Callable[[Any, list[str]], Any]) -> None:
         self._functions = functions
@@ -79,7 +83,7 @@ class TemplateRenderer:
                 yield go_text(self._action(part, scope))
 
     def _block(self, branches: list[TemplateAction], scope: _Scope) -> Iterator[str]:
-        """Renders the first branch whose value is not empty."""
+        """Renders an ``if``, ``with`` or ``range`` block: its first branch with a non-empty value, or its ``else``."""
         for branch in branches:
             value = True if branch.keyword == "else" else self._action(branch, scope)
             if not value:
@@ -97,7 +101,7 @@ class TemplateRenderer:
             raise TemplateError(branch.source, "range needs a list or a map")
         entries = sorted(value.items()) if isinstance(value, dict) else enumerate(value)
         for key, item in entries:
-            # A single variable gets the item. Of two, the first gets the key.
+            # With one variable, it gets the item. With two, the first gets the key and the second the item.
             variables = dict(zip(reversed(branch.variables), (item, key), strict=False))
             yield from self._body(branch.body, scope.new_child({".": item, **variables}))
 

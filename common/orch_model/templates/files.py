@@ -18,7 +18,9 @@ _TEMPLATES: Final = Templates(FACTS, ("env", "secret", "config"))
 
 
 def fill(text: str, value_of: Callable[[str, str], str]) -> str:
-    """Replaces each placeholder with `value_of(kind, name)`, where kind is fact, label, env, secret or config.
+    """Renders a templated config or secret, taking each placeholder's value from `value_of(kind, name)`.
+
+    The kind is "fact" (a field such as ``Service.Name``), "label", "env", "secret" or "config".
 
     Raises:
         TemplateError: an action is invalid or unsupported.
@@ -27,7 +29,7 @@ def fill(text: str, value_of: Callable[[str, str], str]) -> str:
 
 
 def template_problem(data: bytes) -> str:
-    """Returns why the data is not a valid template, or an empty string."""
+    """Returns why the content of a templated config or secret is not a valid template, or an empty string."""
     try:
         fill(data.decode(), lambda _kind, _name: "")
     except UnicodeDecodeError:

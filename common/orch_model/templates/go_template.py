@@ -21,11 +21,11 @@ _CACHED_CHARACTERS: Final = 1024
 
 
 class Templates(NamedTuple):
-    """Renders templates that may use the given names."""
+    """Validates and renders Go templates in the subset that services may use, with the given fields and functions."""
 
-    #: The fields, without their leading dot.
+    #: The fields that a template may use, such as "Task.Slot", without their leading dot.
     facts: frozenset[str]
-    #: Further functions. Each takes one string.
+    #: The names of additional functions that a template may call. Each takes one string.
     functions: tuple[str, ...] = ()
 
     def render(self, text: str, lookup: Lookup) -> str:
@@ -51,7 +51,7 @@ class Templates(NamedTuple):
         return TemplateRenderer(functions, follow).render(parse(self, text), None)
 
     def check(self, action: TemplateAction) -> None:
-        """Raises ValueError if services cannot use an action."""
+        """Raises ValueError if a template action is outside the subset of Go templates that services may use."""
         is_simple = action.keyword in ("", "if") and not action.variables
         if not is_simple or not self._allows(action.pipeline):
             raise ValueError("it is not supported in services")
@@ -86,5 +86,6 @@ def _parse(templates: Templates, text: str) -> TemplateBody:
     return parse_template(text, templates.check)
 
 
-#: The leader renders the same host name and volume names for every task of a service.
+#: Short templates are cached, because the leader renders the same host name and volume names for every task of a
+#: service.
 _parse_short: Final = lru_cache(maxsize=256)(_parse)

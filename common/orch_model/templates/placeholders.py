@@ -1,7 +1,8 @@
-"""Placeholders such as ``{{.Task.Slot}}`` in host names, environment values and mounts.
+"""Expands placeholders such as ``{{.Task.Slot}}`` in host names, environment values and mounts.
 
 The names follow Swarm (``docker service create``, "Create services using templates"). Any other text in double braces
-is left unchanged, since it may be meant for the application itself.
+is left unchanged, since it may be meant for the application itself. The module also derives the names and container IDs
+of tasks.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ FACTS: Final = frozenset(
 SHORT_ID_LENGTH: Final = 12
 #: RFC 1035, section 2.3.4.
 _DNS_LABEL_BYTES: Final = 63
-#: Stopping at the next brace keeps the search linear.
+#: Matches any text in double braces. Stopping at the next brace keeps the search linear.
 _ANY = re.compile(r"\{\{[^{}\n]*+\}\}")
-#: An action that is not closed takes the rest of the text, which keeps the search linear.
+#: Matches a template action. An unclosed action takes the rest of the text, which keeps the search linear.
 _ACTION = re.compile(r"\{\{(?:[^}]++|\}(?!\}))*+")
 _ORCH_FIELD = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
 _PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
@@ -57,23 +58,26 @@ class NodeFacts(NamedTuple):
 
     @staticmethod
     def of(node: objects.Node) -> NodeFacts:
-        """Reads the fields from a node's description."""
+        """Returns the values of a node's template fields, such as its hostname, from its description."""
         platform = node.description.platform
         return NodeFacts(node.id, node.description.hostname, platform.os, platform.architecture)
 
 
 def has_placeholder(text: str) -> bool:
-    """Returns whether the text contains a placeholder."""
+    """Returns whether a text contains one of orch's template placeholders, such as ``{{.Task.Slot}}``."""
     return fill_in(text, "") != text
 
 
 def fill_in(text: str, value: str) -> str:
-    """Replaces every placeholder with the same value."""
+    """Replaces every template placeholder in a text with the same value."""
     return _fill(text, lambda _kind, _name: value)
 
 
 def _render(text: str, lookup: Lookup) -> str | None:
-    """Renders text that uses orch's fields and is a valid template as a whole. Returns None for any other text."""
+    """Renders a text as a Go template if all of it is valid and it uses a Node, Service or Task field.
+
+    Returns None for any other text.
+    """
     try:
         return Templates(FACTS).render(text, lookup) if _ORCH_FIELD.search(text) else None
     except TemplateError:
@@ -81,7 +85,11 @@ def _render(text: str, lookup: Lookup) -> str | None:
 
 
 def _fill(text: str, lookup: Lookup) -> str:
-    """Renders a template. If some braces are meant for the application, replaces only the simple placeholders."""
+    """Expands the placeholders in a text, with values from `lookup`.
+
+    If the text as a whole is not a valid template, some of its braces are meant for the application. Only simple field
+    and label placeholders are then replaced.
+    """
     rendered = _render(text, lookup)
     if rendered is not None:
         return rendered
@@ -110,17 +118,20 @@ def _is_simple_placeholder(action: str) -> bool:
 
 
 def action_length(text: str) -> int:
-    """Returns the number of characters in a template's actions, which decides how long it takes to render."""
+    """Returns the number of characters in a template's ``{{...}}`` actions, as a measure of its rendering cost."""
     return sum(map(len, _ACTION.findall(text)))
 
 
 def placeholder_length(spec: ServiceSpec) -> int:
-    """Returns the number of characters in the actions that `expand` renders for one task."""
+    """Returns the number of characters in a service's placeholders, as a measure of the rendering cost per task."""
     return sum(map(action_length, filter(_ORCH_FIELD.search, _expanded_texts(spec))))
 
 
 def inserted_label_bytes(spec: ServiceSpec) -> int:
-    """Returns an upper bound for the label text that `expand` inserts into one task, whichever branches it takes."""
+    """Returns an upper bound, in bytes, on the label values that a service's placeholders insert into one task.
+
+    The bound holds whichever branches the templates take.
+    """
     longest = max((len(value.encode()) for value in spec.annotations.labels.values()), default=0)
     return longest * sum(text.count(".Service.Labels") for text in _expanded_texts(spec))
 
@@ -144,9 +155,9 @@ def container_key(task: objects.Task) -> str:
 
 
 def docker_id(key: str) -> str:
-    """Returns the container ID for a `container_key`, in Docker's form of 64 hexadecimal digits.
+    """Derives a container ID in Docker's form of 64 hexadecimal digits from a `container_key`.
 
-    It must differ from the task's ID, because ``docker inspect`` looks for containers before tasks.
+    The result must differ from the task's ID, because ``docker inspect`` looks for containers before tasks.
     """
     return hashlib.sha256(key.encode()).hexdigest()
 
@@ -167,7 +178,10 @@ def task_name(task: objects.Task) -> str:
 
 
 def task_hostname(task: objects.Task, node: NodeFacts) -> str:
-    """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
+    """Returns the hostname of a task's container: the configured hostname with its placeholders expanded.
+
+    As in Docker, the default is the node's name with host networking, and otherwise the short container ID.
+    """
     configured = expand(task.spec.container.hostname, task, node)
     if configured:
         return configured
@@ -181,7 +195,7 @@ def full_hostname(hostname: str, domainname: str) -> str:
 
 
 def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
-    """Returns the value of each placeholder field."""
+    """Returns the value of each placeholder field, such as ``Task.Slot``, for a task on a node."""
     return {
         "Node.ID": node.id,
         "Node.Hostname": node.hostname,
@@ -204,7 +218,10 @@ def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
 
 
 def volumes_by_target(task: objects.Task, declared: Iterable[str], node: NodeFacts) -> dict[str, str]:
-    """Returns the names of a task's volumes by path. `declared` has the paths of its image's ``VOLUME``."""
+    """Maps each path at which a task mounts a volume to the volume's name, including anonymous volumes.
+
+    `declared` has the paths from the ``VOLUME`` instructions of the task's image.
+    """
     found = dict.fromkeys(map(mount_path, declared), "")
     for mount in task.spec.container.mounts:
         target = posixpath.normpath(expand(mount.target, task, node))

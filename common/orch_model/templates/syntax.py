@@ -28,7 +28,7 @@ _ACTION_CHARACTERS: Final = 128 * 1024
 
 
 class TemplateError(ValueError):
-    """An action is invalid or unsupported. The message is the action's text, and `reason` says why."""
+    """A template action is invalid or unsupported. The message is the action's text, and `reason` says why."""
 
     def __init__(self, action: str, reason: str) -> None:
         super().__init__("{{" + action[:100] + "}}")
@@ -36,14 +36,14 @@ class TemplateError(ValueError):
 
 
 class FieldPath(NamedTuple):
-    """A chain of fields that starts at the dot, a variable or a pipeline in parentheses."""
+    """A field access in a template, such as ``.A.B``. It starts at the dot, a variable or a pipeline in parentheses."""
 
     start: str | Pipeline
     names: list[str]
 
 
 class FunctionCall(NamedTuple):
-    """A stage of a pipeline. Without a name, it yields its only argument."""
+    """One stage of a template pipeline: a function and its arguments. Without a name, it is its only argument."""
 
     name: str
     arguments: list[Operand]
@@ -54,7 +54,7 @@ Pipeline = list[FunctionCall]
 
 
 class TemplateAction(NamedTuple):
-    """A pipeline to print or assign, or one branch of a block."""
+    """A parsed ``{{...}}`` action: a pipeline to print or assign, or one branch of a block with its body."""
 
     source: str
     #: ``if``, ``with``, ``range``, ``else`` or empty.
@@ -71,7 +71,9 @@ TemplateBody = list[str | TemplateAction | list[TemplateAction]]
 
 
 def parse_template(text: str, check: Callable[[TemplateAction], None]) -> TemplateBody:
-    """Parses a template. `check` may refuse an action by raising `ValueError`. An unclosed ``{{`` is literal text.
+    """Parses a Go template into literal text, actions and blocks. An unclosed ``{{`` is literal text.
+
+    `check` is called for each action, and may refuse it by raising `ValueError`.
 
     Raises:
         TemplateError: an action is invalid or was refused.
@@ -129,7 +131,10 @@ def _action(source: str, tokens: list[str]) -> TemplateAction:
 
 
 def _pipeline(rest: list[str]) -> Pipeline:
-    """Consumes tokens from the end of `rest`, up to a closing parenthesis."""
+    """Parses a template pipeline, up to but not including a closing parenthesis.
+
+    `rest` has the remaining tokens in reverse order, and they are consumed from its end.
+    """
     pipeline: Pipeline = []
     while True:
         name = rest.pop() if rest[-1].isalpha() and rest[-1] not in _CONSTANTS else ""
@@ -167,7 +172,10 @@ def _operand(rest: list[str]) -> Operand:
 
 
 def _split(text: str) -> Iterator[tuple[str, str]]:
-    """Yields each piece of literal text with the action after it, which is empty for comments and at the end."""
+    """Splits a template into pairs of (literal text, the action after it), and applies trim markers.
+
+    The action is empty for a comment and at the end of the template.
+    """
     position = 0
     while (start := text.find("{{", position)) >= 0:
         end = text.find("}}", start)

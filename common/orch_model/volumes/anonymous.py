@@ -1,4 +1,4 @@
-"""The names of anonymous volumes. They follow from the container and the path, so nobody has to store them."""
+"""Derives the names of anonymous volumes from their container and mount path, so they need not be stored."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Final
 
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 
-#: Names the team that an anonymous volume was created for, if the volume can outlast its task.
+#: The label with the team that an anonymous volume was created for. It is set if the volume can outlast its task.
 TEAM_LABEL: Final = "orch.team"
 _NAME: Final = re.compile(ANONYMOUS_PREFIX + "([0-9a-z]{25})-[0-9a-f]{8}")
 
 
 def mount_path(target: str) -> str:
-    """Returns the normal form of a mount's target. An image's ``VOLUME`` may be relative."""
+    """Normalises a mount's target to an absolute path. A ``VOLUME`` in an image may be relative."""
     return posixpath.normpath(f"/{target.lstrip('/')}")
 
 
 def anonymous_prefix(key: str) -> str:
-    """Returns the name prefix of the anonymous volumes of the container with a `container_key`."""
+    """Returns the name prefix that all anonymous volumes of one container share. `key` is its `container_key`."""
     return f"{ANONYMOUS_PREFIX}{key}-"
 
 
@@ -31,11 +31,11 @@ def anonymous_name(key: str, target: str) -> str:
 
 
 def creator_key(volume: str) -> str:
-    """Returns the key of the container that created a volume, or "" if it is not anonymous."""
+    """Returns the `container_key` in an anonymous volume's name, or "" if the volume is not anonymous."""
     match = _NAME.fullmatch(volume)
     return match[1] if match else ""
 
 
 def is_anonymous_of(team: str, volume: str, labels: Mapping[str, str]) -> bool:
-    """Returns whether a volume is anonymous, and was created for a container of a team."""
+    """Returns whether a volume is anonymous, and was created for a container of the given team."""
     return bool(creator_key(volume)) and labels.get(TEAM_LABEL) == team

@@ -24,16 +24,16 @@ DISK_TYPES: Final = frozenset(
 REDACTED: Final = "(hidden)"
 #: Anonymous volume names start with this prefix, followed by the task ID.
 ANONYMOUS_PREFIX: Final = "anon-"
-#: Starts the name of a volume with the files of a container that the cluster has forgotten.
+#: The name prefix of a volume that keeps the files of a container which the cluster no longer knows.
 ORPHAN_PREFIX: Final = "orphan-"
-#: Nodes choose these names for the data of any stack, so no team has them.
+#: The prefixes of the names that nodes choose for the data of any stack, and that therefore belong to no team.
 RESERVED_PREFIXES: Final = (ANONYMOUS_PREFIX, ORPHAN_PREFIX)
 #: The label of a volume that a user created without a name, as in Docker.
 ANONYMOUS_LABEL: Final = "com.docker.volume.anonymous"
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)
 #: One mount option. CIFS writes a comma inside a password as two commas.
 _OPTION: Final = re.compile(r"[^,](?:,,|[^,])*")
-#: As in Docker, the name of a volume may end with punctuation.
+#: The syntax of a volume's name. As in Docker, it may end with punctuation.
 VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 
 
@@ -43,24 +43,24 @@ class FileSystem:
 
     type: str
     device: str
-    #: May contain passwords.
+    #: The mount options, which may contain passwords.
     options: tuple[str, ...] = field(default=(), repr=False)
 
     @staticmethod
     def parse(options: Mapping[str, str]) -> FileSystem:
-        """Reads the options of the local driver."""
+        """Parses the local volume driver's options ``type``, ``device`` and ``o`` into a file system to mount."""
         kind, device, text = (options.get(name, "") for name in LOCAL_OPTIONS)
         words = _OPTION.findall(text) if kind in ("cifs", "smb3") else filter(None, text.split(","))
         return FileSystem(kind, posixpath.normpath(device) if kind in DISK_TYPES else device, tuple(words))
 
     @property
     def is_bind(self) -> bool:
-        """Whether the device is a directory of the node. The kernel ignores the type in that case."""
+        """Whether the options ask for a bind mount of a directory on the node. The kernel then ignores the type."""
         return "bind" in self.options or "rbind" in self.options
 
 
 def is_local_driver(name: str) -> bool:
-    """Returns whether a driver name means the built-in driver."""
+    """Returns whether a volume driver's name means the built-in local driver, rather than a plugin."""
     return name in ("", "default", LOCAL)
 
 
@@ -71,7 +71,10 @@ def missing_plugin(container: ContainerSpec) -> str:
 
 
 def file_system_of(mount: Mount) -> FileSystem | None:
-    """Returns the file system that the node mounts for a volume, or None if it mounts none."""
+    """Returns the file system, such as an NFS export, that a volume mount's driver options describe.
+
+    The result is None for a plain local volume, a plugin's volume or another type of mount.
+    """
     driver = mount.volume.driver
     if mount.type == MOUNT_TYPE_VOLUME and driver.options and is_local_driver(driver.name):
         return FileSystem.parse(driver.options)

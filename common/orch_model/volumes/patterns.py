@@ -1,4 +1,4 @@
-"""Finds out which mounts stand for a volume, although their sources may have placeholders."""
+"""Matches the names of volumes to the mounts that use them, even if a mount's source has placeholders."""
 
 from __future__ import annotations
 
@@ -17,8 +17,12 @@ _TASK_NAME: Final = re.compile(r"\{\{\s*\.Task\.Name\s*\}\}")
 
 
 def named_mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
-    """Yields the mounts of named volumes, each with a pattern: a name, which may contain `SLOT` or one ``*``."""
-    is_global = spec.mode.WhichOneof("mode") in ("global", "global_job")  # its slots are not numbers
+    """Yields (name pattern, mount) for each mount of a named volume in a service's spec.
+
+    The pattern is the volume's name. It may contain the `SLOT` placeholder, or else one ``*`` in place of the
+    placeholders whose values differ between tasks.
+    """
+    is_global = spec.mode.WhichOneof("mode") in ("global", "global_job")  # a global service's slots are not numbers
     for mount in spec.task.container.mounts:
         if mount.type != MOUNT_TYPE_VOLUME or not mount.source:
             continue
@@ -30,16 +34,19 @@ def named_mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
 
 
 class VolumePatterns(Generic[_Value]):
-    """Finds values by the name of a volume. Their keys are patterns from `named_mounts`."""
+    """A lookup table from volume name patterns to values, which is queried with the name of an actual volume.
+
+    The patterns come from `named_mounts`.
+    """
 
     def __init__(self, values: dict[str, _Value]) -> None:
         self.values: Final = values
         self._globs = [pattern for pattern in values if "*" in pattern]
 
     def certain(self, volume: str) -> list[_Value]:
-        """Returns the values of the patterns that name a volume, or its slot."""
+        """Returns the values whose pattern certainly matches a volume: its exact name, or with `SLOT` for a number."""
         return [self.values[name] for name in (volume, *slot_patterns(volume)) if name in self.values]
 
     def possible(self, volume: str) -> list[_Value]:
-        """Returns those, and the values of the patterns that may expand to the name."""
+        """Returns the values whose pattern may match a volume: the `certain` matches, plus matching ``*`` patterns."""
         return self.certain(volume) + [self.values[glob] for glob in self._globs if fnmatchcase(volume, glob)]

@@ -1,6 +1,7 @@
-"""The policies of a volume, which are the keys of its ``x-orch``: how they are written, and what is valid.
+"""The syntax and validation of volume policies such as ``backup``, the keys under a volume's ``x-orch``.
 
-A row of `POLICIES` gives a field of `VolumeSpec` its key and its label. A rollback leaves that field alone.
+Each row of `POLICIES` connects a field of `VolumeSpec` to its stack file key and its label. A rollback does not change
+these fields.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ from orch_support.units import format_duration_ms, parse_duration_ms
 
 #: The value that removes a policy.
 OFF: Final = "off"
-#: A record with this in its name has the policy for the volume of each slot.
+#: The slot placeholder in its normalised spelling. A stored volume with this in its name has the policy for the volume
+#: of each slot.
 SLOT: Final = "{{.Task.Slot}}"
-#: Beside a digit, the slot could not be told from the rest of the name.
+#: Matches the slot placeholder in any spelling, except beside a digit, where the slot's number could not be told from
+#: the rest of the name.
 _WRITTEN_SLOT: Final = re.compile(r"(?<![0-9])\{\{\s*\.Task\.Slot\s*\}\}(?![0-9])")
 _NUMBER: Final = re.compile(r"[0-9]+")
 
@@ -38,7 +41,11 @@ def _parse_kept(text: str) -> int:
 
 
 def _parse_period(text: str) -> int | None:
-    """A spec cannot tell 0 from no standby, and neither that nor an unset variable may remove one."""
+    """Parses the interval of a volume's standby in milliseconds. Returns None for "off".
+
+    A duration of 0 is refused. A spec cannot tell 0 from having no standby, and neither 0 nor an unset variable may
+    remove a standby by accident.
+    """
     if text == OFF:
         return None
     if period_ms := parse_duration_ms(text):
@@ -70,37 +77,38 @@ BACKUP: Final = Group(
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A key under the ``x-orch`` of a volume."""
+    """The definition of one volume policy, such as ``backup``: its ``x-orch`` key, field, syntax and validation."""
 
     name: str
     #: Its field in `VolumeSpec`.
     field: str
     syntax: Syntax
-    #: For the reference.
+    #: The description for the reference documentation.
     help: str
-    #: What a volume with it has, as in "a volume with a backup".
+    #: The policy's name in messages, such as "a backup" in "a volume with a backup".
     noun: str
-    #: The kind of value, and what to write instead of a wrong one.
+    #: For error messages: the kind of value that is expected, and an example of a valid value.
     expected: str
     example: str
-    #: For a spec that has the policy, yields the inner key, or an empty string, and the problem of each wrong value.
+    #: Validates a spec that has the policy. It yields (key within the policy or "", error message) for each invalid
+    #: value.
     problems: Callable[[VolumeSpec], Iterator[tuple[str, str]]] = lambda _: iter(())
 
     @property
     def label(self) -> str:
-        """The label that is equivalent to the key, because Docker's clients drop ``x-orch``."""
+        """The volume label that is equivalent to the policy's key, for Docker's clients, which drop ``x-orch``."""
         return f"orch.{self.name}"
 
     def get(self, spec: VolumeSpec) -> Any:
-        """Returns its value in a spec, or None."""
+        """Returns this policy's value in a volume's spec, or None if it is not set."""
         return next((value for field, value in spec.ListFields() if field.name == self.field), None)
 
     def is_set(self, spec: VolumeSpec) -> bool:
-        """Returns whether a spec has the policy."""
+        """Returns whether a volume's spec sets this policy."""
         return self.get(spec) is not None
 
     def set(self, spec: VolumeSpec, value: Any) -> None:
-        """Stores a value. None removes the policy."""
+        """Sets this policy in a volume's spec, in place. A value of None removes the policy."""
         spec.ClearField(self.field)  # type: ignore[arg-type]
         if isinstance(value, Message):
             getattr(spec, self.field).CopyFrom(value)
@@ -186,27 +194,36 @@ POLICY_LABELS: Final = {policy.label: policy for policy in POLICIES}
 
 
 def record_name(source: str) -> str:
-    """Returns the name of the record for a mount's source, however that spells the slot."""
+    """Returns the name under which the volume of a mount's source is stored, with the slot placeholder normalised.
+
+    For example, ``data-{{ .Task.Slot }}`` becomes ``data-{{.Task.Slot}}``.
+    """
     return _WRITTEN_SLOT.sub(SLOT, source)
 
 
 def is_record_name(name: str) -> bool:
-    """Returns whether a name is that of one volume, or of one volume for each slot."""
+    """Returns whether a name is valid for a stored volume: a plain name, or a name with one `SLOT` placeholder."""
     return name == record_name(name) and bool(VOLUME_NAME.match(_WRITTEN_SLOT.sub("1", name, count=1)))
 
 
 def slot_patterns(volume: str) -> list[str]:
-    """Returns the names with `SLOT` that can expand to a volume's name."""
+    """Returns the patterns that can expand to a volume's name, each with `SLOT` in place of one of its numbers."""
     return [volume[: number.start()] + SLOT + volume[number.end() :] for number in _NUMBER.finditer(volume)]
 
 
 def name_shape(name: str) -> str:
-    """Returns a name with a zero for each number and for `SLOT`. A volume has the shape of its `slot_patterns`."""
+    """Returns a volume name with every number and every `SLOT` placeholder replaced by 0.
+
+    A volume and all its `slot_patterns` have the same shape, so the shape can serve as an index key.
+    """
     return _NUMBER.sub("0", name.replace(SLOT, "0"))
 
 
 def policy_problems(spec: VolumeSpec) -> Iterator[tuple[Policy, str, str]]:
-    """Yields the policy, its inner key or an empty string, and the problem of each wrong setting."""
+    """Yields (policy, key within the policy, error message) for each invalid policy setting of a volume.
+
+    The key is empty if the error concerns the whole policy.
+    """
     present = [policy for policy in POLICIES if policy.is_set(spec)]
     for policy in present:
         for key, problem in policy.problems(spec):
@@ -217,7 +234,7 @@ def policy_problems(spec: VolumeSpec) -> Iterator[tuple[Policy, str, str]]:
 
 
 def _volume_problems(spec: VolumeSpec, noun: str) -> Iterator[str]:
-    """Yields why a volume cannot have any policy."""
+    """Yields the reasons why a volume cannot have any policy, such as being anonymous or having a driver."""
     name = spec.annotations.name
     if spec.driver_options or not is_local_driver(spec.driver):
         yield f"a volume with a driver or driver_opts cannot have {noun}: protect the file system that it mounts"
@@ -228,7 +245,7 @@ def _volume_problems(spec: VolumeSpec, noun: str) -> Iterator[str]:
 
 
 def misspelt_labels(labels: Iterable[str]) -> Iterator[str]:
-    """Yields a warning for each label of a volume that resembles that of a policy."""
+    """Yields a warning for each volume label that looks like a misspelt policy label such as ``orch.backup``."""
     for label in sorted(set(labels) - POLICY_LABELS.keys()):
         prefix, _, name = label.partition(".")
         for policy in POLICIES:

@@ -1,4 +1,4 @@
-"""What follows from the policies of a volume: ``backup``, ``snapshots``, ``standby`` and ``failover``."""
+"""Predicates on a volume's data protection policies: ``backup``, ``snapshots``, ``standby`` and ``failover``."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ PROTECTING_LABELS: Final = ("orch.backup", "orch.standby")
 
 
 def is_on_btrfs(spec: VolumeSpec) -> bool:
-    """Returns whether the volume's data belongs in a subvolume."""
+    """Returns whether a volume's policies require it to be a btrfs subvolume, as snapshots and standbys do."""
     return spec.snapshots == SNAPSHOT_METHOD_BTRFS or bool(spec.standby_ms)
 
 
 def is_protected(spec: VolumeSpec) -> bool:
-    """Returns whether the volume's data is kept in a second place."""
+    """Returns whether a volume has a backup or standby policy, which keeps its data in a second place."""
     return spec.HasField("backup") or bool(spec.standby_ms)
 
 
 def protection_noun(spec: VolumeSpec) -> str:
-    """Names the strongest of a volume's policies, as in "a volume with a standby"."""
+    """Returns a phrase for a volume's strongest policy: "a standby", "a backup" or "btrfs snapshots"."""
     if spec.standby_ms:
         return "a standby"
     return "a backup" if spec.HasField("backup") else "btrfs snapshots"
 
 
 def has_policy(spec: VolumeSpec) -> bool:
-    """Returns whether the spec has any of the policies."""
+    """Returns whether a volume has a backup, snapshots, standby or failover policy."""
     return is_protected(spec) or is_on_btrfs(spec) or spec.HasField("failover")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
-#: Docker's options for SELinux labels, and for shared files on macOS.
+#: Docker's options for SELinux labels and for shared files on macOS, which are accepted and ignored.
 _IGNORED: Final = ("z", "Z", "cached", "delegated", "consistent")
 
 
@@ -21,7 +21,13 @@ class ShortVolume(NamedTuple):
 
 
 def parse_volume(text: str) -> ShortVolume:
-    """Parses ``[source:]target[:options]``."""
+    """Parses a mount in the short syntax ``[source:]target[:options]``.
+
+    Unknown options are returned in `unknown` rather than refused.
+
+    Raises:
+        ValueError: a part is empty, or there are too many colons.
+    """
     parts = text.split(":")
     if any(not part for part in parts):
         raise ValueError("a part between colons is empty")

@@ -36,11 +36,11 @@ class LogicalLine:
 
 @dataclass(frozen=True, slots=True)
 class Lexed:
-    """A Dockerfile's lines and its directives."""
+    """The result of `lex`: a Dockerfile's logical lines and its parser directives."""
 
     lines: tuple[LogicalLine, ...]
     escape: str
-    #: The image that BuildKit would use to read the file.
+    #: The value of ``# syntax=``: the frontend image that BuildKit would use to read the file.
     syntax: str = ""
 
 
@@ -114,7 +114,7 @@ class _Lines:
 
     def _heredocs(self, text: str, number: int) -> tuple[Heredoc, ...]:
         keyword, *rest = text.split(None, 2)
-        if keyword.upper() == "ONBUILD" and rest:  # The heredocs belong to the instruction that it defers.
+        if keyword.upper() == "ONBUILD" and rest:  # The heredocs belong to the instruction after ONBUILD.
             keyword = rest[0]
         if keyword.upper() not in _WITH_HEREDOCS:
             return ()

@@ -87,7 +87,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
     if kind in ("secret", "ssh"):
         if not identity:
             raise fail("--mount=type=secret needs id= or target=")
-        if not target and not env:  # A secret that goes into a variable needs no file.
+        if not target and not env:  # A secret that is passed as an environment variable needs no file.
             target = f"/run/ssh-agents/{identity}" if kind == "ssh" else f"/run/secrets/{identity}"
     elif not target:
         raise fail(f"--mount=type={kind} needs target=")
@@ -113,7 +113,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
 
 
 def _identity(kind: str, options: dict[str, str]) -> str:
-    """Returns the option `id`, or its default in a mount of a secret or an agent."""
+    """Returns a mount's `id` option, or else the default ID of a secret or SSH mount. Other mounts get ""."""
     if options.get("id"):
         return options["id"]
     file_name = posixpath.basename(options.get("target", ""))

@@ -31,7 +31,8 @@ _NOT_IN_ONBUILD = ("ONBUILD", "FROM", "MAINTAINER")
 _SINGLE = ("STOPSIGNAL", "USER", "WORKDIR", "MAINTAINER")
 _COMMANDS = ("RUN", "CMD", "ENTRYPOINT", "SHELL")
 _PAIRS = ("ENV", "LABEL")
-#: As in BuildKit, these split at all whitespace, even in quotes. Arguments with spaces need the JSON form.
+#: As in BuildKit, the arguments of these instructions are split at all whitespace, even inside quotes. Arguments with
+#: spaces need the JSON form.
 _SPLIT_AT_WHITESPACE = frozenset({"EXPOSE", "VOLUME", "COPY", "ADD", "FROM"})
 _WORDS = ("EXPOSE", "VOLUME", "ARG", "COPY", "ADD", "FROM")
 INSTRUCTIONS = frozenset({*_SINGLE, *_COMMANDS, *_PAIRS, *_WORDS, "HEALTHCHECK", "ONBUILD"})
@@ -42,13 +43,16 @@ _NEVER_JSON = frozenset({*_SINGLE, *_PAIRS, "FROM", "ARG", "EXPOSE", "HEALTHCHEC
 
 @dataclass(frozen=True, slots=True)
 class Instruction:
-    """A parsed instruction. Variables are not expanded yet, and only the JSON form has lost its quotes."""
+    """A parsed Dockerfile instruction.
+
+    Variables are not expanded yet, and quotes are still in the arguments unless the instruction uses the JSON form.
+    """
 
     keyword: str
     line: int
     #: The whole instruction on one line, for progress output and history.
     text: str
-    #: The words. ENV and LABEL alternate keys and values; a shell-form command is a single item.
+    #: The arguments. ENV and LABEL alternate keys and values; a shell-form command is a single item.
     args: tuple[str, ...]
     json_form: bool = False
     #: Options that may appear only once. A boolean option is either `true` or empty.
@@ -260,7 +264,10 @@ def _unknown(word: str, keyword: str) -> str:
 
 
 def _option(text: str) -> tuple[str, str]:
-    """Splits off the first word, honouring quotes and backslashes, and returns it with the remaining text."""
+    """Splits off an instruction's first option, and returns (the option without quotes, the remaining text).
+
+    Whitespace that is quoted or escaped with a backslash does not end the option.
+    """
     word: list[str] = []
     quote = ""
     is_escaped = False

@@ -26,7 +26,7 @@ class Stage:
     index: int
     #: The lower-case name after AS, or empty.
     name: str
-    #: An earlier stage, a named context, an image name or `scratch`.
+    #: What the stage starts from: an earlier stage, a named context, an image name or `scratch`.
     base: str
     line: int
     text: str
@@ -51,7 +51,7 @@ class BuildPlan:
     global_args: Mapping[str, str]
     #: The names declared by any ARG.
     consumed_args: frozenset[str]
-    #: Named contexts. They take precedence over stages and images with the same name.
+    #: The names of the additional build contexts. They take precedence over stages and images with the same name.
     named: frozenset[str] = frozenset()
 
     def find(self, name: str) -> Stage | None:
@@ -103,7 +103,10 @@ class BuildPlan:
 
 
 def platform_args(target: str, node_architecture: str) -> dict[str, str]:
-    """Returns the arguments that describe the target and the node (Docker's reference, Automatic platform ARGs)."""
+    """Returns the predefined build arguments such as TARGETARCH and BUILDPLATFORM, by name.
+
+    They describe the target platform and the node that builds (Docker's reference, Automatic platform ARGs).
+    """
     values: dict[str, str] = {}
     for prefix, text in (("TARGET", target), ("BUILD", "")):
         platform = requested_platform(text, node_architecture)
@@ -167,10 +170,10 @@ def declare_args(
     *,
     environment: Mapping[str, str] | None = None,
 ) -> None:
-    """Adds the arguments that an ARG declares to `args`.
+    """Adds the build arguments that an ARG instruction declares to `args`.
 
-    A value comes from `build_args`, the default or `global_args`, in that order. A default may refer to `environment`
-    and to earlier arguments, which take precedence.
+    Each value comes from `build_args`, the instruction's default or `global_args`, in that order. A default may refer
+    to variables in `environment` and to earlier arguments; if both have a name, the argument wins.
 
     Raises:
         DockerfileError: a name or default is malformed.
