@@ -16,7 +16,13 @@ from orch_support.state_files import replacing
 
 
 def open_archive(path: str) -> contextlib.AbstractContextManager[BinaryIO | AsyncIterator[bytes]]:
-    """Opens a file for reading, or standard input if the path is ``-``."""
+    """Opens an archive for reading, and returns a context manager that provides its content.
+
+    The content is a binary file, or an asynchronous iterator over standard input if the path is ``-``.
+
+    Raises:
+        UsageError: the path is ``-``, and standard input is a terminal.
+    """
     if path == "-":
         if sys.stdin.isatty():
             raise UsageError("standard input is a terminal", "expected an archive", "specify a file, or use a pipe")
@@ -27,9 +33,14 @@ def open_archive(path: str) -> contextlib.AbstractContextManager[BinaryIO | Asyn
 
 @contextlib.contextmanager
 def archive_output(path: str, *, durable: bool) -> Iterator[BinaryIO]:
-    """Yields a file that replaces ``path`` only on success, or standard output if the path is empty or ``-``.
+    """Yields a binary file to write an archive to, and discards the partial archive if the block fails.
 
-    If standard output is a file, a failure removes what was written, because a part of an archive can look complete.
+    A regular file at `path` is replaced only on success, and `durable` syncs it to disk. A FIFO or device is written
+    directly. If the path is empty or ``-``, the archive goes to standard output. If that is redirected to a file, a
+    failure truncates the file to its earlier size, because a partial archive can look complete.
+
+    Raises:
+        UsageError: the archive would be written to a terminal.
     """
     if path not in ("", "-"):
         file = Path(path)
@@ -53,6 +64,6 @@ def archive_output(path: str, *, durable: bool) -> Iterator[BinaryIO]:
             with contextlib.suppress(OSError):
                 os.ftruncate(sys.stdout.fileno(), before.st_size)
         if isinstance(error, BrokenPipeError):
-            raise  # `main` exits silently when the reader has gone
+            raise  # `main` exits silently when the reader has closed the pipe.
         with path_errors("write the archive"):
             raise

@@ -21,7 +21,7 @@ class Subcommand(NamedTuple):
     aliases: tuple[str, ...] = ()
     #: Names that work without the group, as in ``orch deploy``.
     shortcuts: tuple[str, ...] = ()
-    #: Shortcuts that Docker has, and that work, but that help and completion omit.
+    #: Further shortcuts for compatibility with Docker, such as ``orch rename``. Help and completion omit them.
     hidden_shortcuts: tuple[str, ...] = ()
     #: Whether help, completion and the man page omit the command.
     hidden: bool = False
@@ -42,7 +42,7 @@ class CommandGroup(NamedTuple):
         return {name: command for name, command in self.commands.items() if not command.hidden}
 
 
-#: A name of two words is a group within the group that precedes it.
+#: All command groups, by name. A name of two words, such as ``backup target``, is a subgroup of the group before it.
 GROUPS: Final[Mapping[str, CommandGroup]] = {
     "stack": CommandGroup(
         "Manage stacks: services that are deployed together",

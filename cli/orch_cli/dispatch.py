@@ -28,14 +28,17 @@ _SHORTCUTS = {
 
 
 class Invocation(NamedTuple):
-    """A command that is ready to run."""
+    """A command that is ready to run: its handler and its parsed arguments."""
 
     handler: CommandHandler
     arguments: argparse.Namespace
 
 
 def dispatch(line: Sequence[str]) -> Invocation | int:
-    """Returns the command that a command line names, or prints help or the version and returns the exit status.
+    """Parses a whole command line, and returns the command to run.
+
+    If the line asks for help or the version, or names no command, the text is printed and an exit status is returned
+    instead.
 
     Raises:
         UsageError: the command is unknown or its arguments are invalid.
@@ -83,7 +86,7 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
     try:
         return parse(group_name, name, arguments, options.host, stale=options.stale, typed=typed)
     except UsageError as error:
-        if words[0] == "ls":  # as in `orch ls nodes`
+        if words[0] == "ls":  # The user may have swapped the words, as in `orch ls nodes`.
             error.advice = reordered(words) or error.advice
         raise
 
@@ -95,7 +98,10 @@ def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -
 def parse(
     group_name: str, name: str, words: Sequence[str], host: str, *, stale: bool = False, typed: str = ""
 ) -> Invocation:
-    """Imports a command's handler and parses its arguments. Help and errors call the command `typed`, if it is given.
+    """Imports a command's handler, parses its arguments, and returns both as an `Invocation`.
+
+    `typed` is the command's name as the user typed it, such as a shortcut. If it is given, help and error messages use
+    that name.
 
     Raises:
         UsageError: the arguments are invalid.
@@ -124,13 +130,15 @@ def _load_handler(command: Subcommand) -> CommandHandler:
 
 
 def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, Parser]]]:
-    """Imports every command and builds one tree of parsers, for the completion scripts and the reference.
+    """Builds one argparse tree with all commands, for the completion scripts and the command reference.
+
+    This imports the module of every command.
 
     Args:
         shortcuts: whether to add the shortcuts as commands of their own.
 
     Returns:
-        The root of the tree, and the group, name and parser of each command.
+        The root parser, and a (group, name, parser) tuple for each command.
     """
     root = global_parser()
     leaves = []

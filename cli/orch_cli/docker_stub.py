@@ -1,6 +1,7 @@
-"""The ``docker`` command of a node without Docker's client. ``docker -H ssh://NODE`` runs it to reach the API.
+"""A minimal ``docker`` command for nodes on which Docker's client is not installed.
 
-Docker's clients start it for each connection, so it imports little.
+``docker -H ssh://NODE`` runs ``docker system dial-stdio`` on the node to reach the Docker API, and this stub implements
+only that command. It imports little, because Docker's clients start it for each connection.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ Use `orch` here, or install Docker's client, which then takes over."""
 
 
 def main() -> str | None:
-    """Runs the command. Returns the error message if it fails."""
+    """Relays standard input and output to the Docker API's socket, as ``docker system dial-stdio`` does.
+
+    Returns an error message for `sys.exit` if the command is any other or the connection fails, and None on success.
+    """
     match = _DIAL_STDIO.fullmatch(" ".join(sys.argv[1:]))
     if match is None:
         return _EXPLANATION.format(command=" ".join(["docker", *sys.argv[1:2]]))

@@ -67,7 +67,7 @@ def warn(*warnings: object) -> None:
 
 @contextmanager
 def path_errors(action: str) -> Iterator[None]:
-    """Converts an `OSError` to a `CliError` that says "cannot ACTION"."""
+    """Converts an `OSError` in the block to a `CliError` with the message "cannot ACTION"."""
     try:
         yield
     except OSError as error:

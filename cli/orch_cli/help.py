@@ -21,7 +21,7 @@ Run `orch COMMAND --help` for a command's options, or for the commands of a grou
 --host or ORCH_HOST selects a cluster, --stale reads it without a leader, and ORCH_DEBUG=1 shows tracebacks."""
 _WIDTH: Final = 100
 
-#: What ``orch --help`` lists under each heading: the shortcuts for daily work, and then the groups.
+#: The entries under each heading of ``orch --help``: first the shortcuts for daily work, and then the groups.
 SECTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "Set up": ("cluster", "node", "context", "playground", "completion"),
     "Deploy": ("deploy", "plan", "scale", "rollback", "down", "stack", "service", "rollout", "job"),
@@ -32,7 +32,7 @@ SECTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     ),
 }  # fmt: skip
 
-#: For the most used commands: what each example does, and its command line.
+#: The examples in the help of the most used commands. For each command, maps a description to a command line.
 EXAMPLES: Final[Mapping[str, Mapping[str, str]]] = {
     "cluster init": {
         "Create a cluster of one node": "orch cluster init",

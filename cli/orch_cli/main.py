@@ -19,10 +19,10 @@ _INTERRUPTED = 130  # 128 + SIGINT, by shell convention
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs a command and returns its exit status. ``argv`` defaults to ``sys.argv[1:]``."""
     streams = sys.stdout, sys.stderr
-    if sys.platform == "win32":  # a redirected stream would use the legacy code page
+    if sys.platform == "win32":  # On Windows, a redirected stream would otherwise use the legacy code page.
         for stream in filter(None, streams):
             stream.reconfigure(encoding="utf-8")
-    sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
+    sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # A closed stream is None.
     found: int | Invocation = EXIT_ERROR
     try:
         found = _load_command() if argv is None else dispatch(argv)
@@ -40,7 +40,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _load_command() -> int | Invocation:
-    """Loads this process's command. The garbage collector never scans its modules, which saves about 80 ms."""
+    """Parses ``sys.argv`` and imports the command's modules, with the garbage collector disabled.
+
+    The imported objects are then frozen, so the collector never scans them. This saves about 80 ms.
+    """
     gc.disable()
     try:
         return dispatch(sys.argv[1:])

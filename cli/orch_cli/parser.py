@@ -1,4 +1,4 @@
-"""The parser for arguments, and the options that precede every command."""
+"""The CLI's argparse subclass, and the global options that precede every command."""
 
 from __future__ import annotations
 
@@ -22,13 +22,17 @@ class Parser(argparse.ArgumentParser):
         self.color = False  # Python 3.14 colours help, and `EscapingStream` would show the sequences as text
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
-        """Parses arguments. As in Docker, switches take ``=true`` or ``=false``, and values may start with a dash."""
+        """Parses a command's arguments, accepting Docker's syntax where argparse does not.
+
+        Boolean flags take ``=true`` or ``=false``, and option values may start with a dash. With `options_first`,
+        options are parsed only up to the first positional argument.
+        """
         rest = list(words)
         plain = []
         switches: dict[str, bool] = {}
         while rest and rest[0] != "--":
             if options_first and not rest[0].startswith("-"):
-                break  # any later option belongs to another program
+                break  # Any later option belongs to the command that the user wants to run.
             word = rest.pop(0)
             name, equals, value = word.partition("=")
             action = self._option_string_actions.get(name)
@@ -47,7 +51,7 @@ class Parser(argparse.ArgumentParser):
                     plain.append(name)
             elif action.nargs is None and value_follows:
                 value = rest.pop(0)
-                # argparse would take a separate value with a dash for another option.
+                # argparse would mistake a separate value that starts with a dash for another option.
                 plain += [f"{name}={value}"] if value.startswith("-") and value != "--" else [name, value]
             else:
                 plain.append(word)
@@ -57,7 +61,10 @@ class Parser(argparse.ArgumentParser):
         return arguments
 
     def _refuse_replaced_flag(self, flag: str) -> None:
-        """Raises `UsageError` with the replacement of an unknown flag, if `orch_cli.substitutes` has one."""
+        """Raises `UsageError` with advice if an unknown flag was renamed or comes from another tool.
+
+        The advice is in `orch_cli.substitutes`. For any other word, this does nothing.
+        """
         if not flag.startswith("-"):
             return
         advice = SUBSTITUTES.get(f"{self._command} {flag}")
@@ -77,7 +84,7 @@ class Parser(argparse.ArgumentParser):
         return super().format_help() + (f"\nexamples:\n{examples}" if examples else "")
 
     def error(self, message: str) -> NoReturn:
-        """Raises `UsageError` instead of exiting."""
+        """Raises `UsageError` for a parse error, instead of exiting as argparse does."""
         raise UsageError(
             f"invalid arguments for `{self.prog}`",
             message,
@@ -87,7 +94,10 @@ class Parser(argparse.ArgumentParser):
 
 
 def _is_about_a_flag(message: str) -> bool:
-    """Recognises an unknown flag or a missing value. argparse reports its errors only as text."""
+    """Returns whether an argparse error message is about an unknown flag or a flag's missing value.
+
+    It has to match the message, because argparse reports its errors only as text.
+    """
     return message.startswith("unrecognized arguments: -") or "expected one argument" in message
 
 
@@ -113,7 +123,9 @@ def global_parser() -> Parser:
 
 
 def parse_global_options(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
-    """Returns the global options and the remaining words, which start with any unknown flags.
+    """Parses the global options, such as ``--host``, and returns (options, remaining words).
+
+    Any unknown flags come first in the remaining words.
 
     Raises:
         UsageError: an option lacks its value.

@@ -1,6 +1,6 @@
-"""The questions that a command asks before it deletes data or grants privileges, and ``--yes``, which skips them.
+"""Confirmation prompts before a command deletes data or grants privileges, and ``--yes`` to skip them.
 
-``--force`` never answers a question. It only overrides a safety check.
+``--force`` never skips a prompt. It only overrides a safety check.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from orch_cli.errors import CliError
 
 
 def add_yes_option(parser: argparse.ArgumentParser, action: str) -> None:
-    """Adds ``--yes``. `action` is what the question is about, such as "deleting volumes"."""
+    """Adds ``--yes``, which skips the confirmation prompt before `action`, such as "deleting volumes"."""
     parser.add_argument("-y", "--yes", action="store_true", help=f"do not ask before {action}")
 
 
@@ -32,7 +32,7 @@ def ask(question: str, what: str, why: str, flags: str = "--yes") -> bool:
     if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
         raise CliError(what, why, f"there is no terminal to ask for confirmation; to confirm, add {flags}")
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    # The event loop's handler would act on Ctrl-C only after the answer.
+    # Use the default SIGINT handler, because the event loop's would act on Ctrl-C only after the answer.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -1,6 +1,6 @@
-"""What to use instead of the commands and flags that users expect from other tools, or that orch has renamed.
+"""Tables of advice for commands and flags that orch has renamed, or that users know from other tools.
 
-These tables are consulted only for a command or flag that does not exist, so a row never hides anything.
+The tables are consulted only for a command or flag that does not exist, so an entry never shadows a real one.
 """
 
 from typing import Final
@@ -24,7 +24,7 @@ RENAMED_FLAGS: Final = {
     "--project-name": "--stack",
 }
 
-#: The command that each verb of kubectl, or of everyday use, stands for in any group that has that command.
+#: Maps the verbs of kubectl and of everyday use to orch's command with that meaning, in any group that has the command.
 VERBS: Final = {
     "add": "create",
     "delete": "rm",
@@ -40,7 +40,7 @@ VERBS: Final = {
     "show": "inspect",
     "undo": "rollback",
 }
-#: The group for each of Kubernetes' kinds of object, in the singular.
+#: Maps Kubernetes' kinds of object, in the singular, to the corresponding command group.
 NOUNS: Final = {
     "configmap": "config",
     "cm": "config",
@@ -182,7 +182,7 @@ _GUESSES: Final = {
     "volume backup": "use `orch backup run VOLUME`, or `orch volume export` for an archive",
     "volume update": "volumes cannot be changed; make a new one with `orch volume create`",
 }
-#: Advice keyed by the words after ``orch``, with the canonical names of groups. The longest key that matches is used.
-#: For a flag that has no new spelling, the key is the group, the command and the flag.
-#: A command that has only moved to another group needs no row, because `orch_cli.suggestions` searches all groups.
+#: All advice, keyed by the words after ``orch``, with the canonical names of groups. The longest key that matches is
+#: used. For a flag that has no new spelling, the key is the group, the command and the flag. A command that has only
+#: moved to another group needs no entry, because `orch_cli.suggestions` searches all groups.
 SUBSTITUTES: Final = _RENAMED | _DOCKER | _COMPOSE | _KUBECTL | _GUESSES

@@ -1,4 +1,4 @@
-"""Finds the command that a user meant by an unknown one."""
+"""Suggests what to type instead of an unknown command ("did you mean ...?")."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.substitutes import NOUNS, SUBSTITUTES, VERBS
 from orch_support.text import did_you_mean
 
-#: How many commands one piece of advice names. Verbs such as ``rm`` are in many more groups.
+#: The most commands that one suggestion lists. Verbs such as ``rm`` exist in many more groups.
 _MAX_SUGGESTIONS: Final = 3
 
 
@@ -41,7 +41,10 @@ def unknown_command(group: str, words: Sequence[str], known: Sequence[str]) -> U
 
 
 def reordered(words: Sequence[str]) -> str:
-    """Returns advice for a verb and a kind of object in either order, as in ``get pods`` or ``nodes``, or ""."""
+    """Suggests the right command for words such as ``get pods``, ``ls nodes`` or just ``nodes``.
+
+    The words are a verb and a kind of object in either order, or only the kind. Returns "" if no command fits.
+    """
     first, second = words[0], words[1] if len(words) > 1 else ""
     kind = second.partition("/")[0]  # kubectl also takes deployment/web
     if advice := _command_in(_group_for(kind), first):
@@ -51,16 +54,23 @@ def reordered(words: Sequence[str]) -> str:
 
 
 def _substitute(words: Sequence[str], *, min_words: int) -> str:
-    """Returns the advice in `SUBSTITUTES` for the longest beginning of a command line, or ""."""
+    """Returns the advice in `SUBSTITUTES` for the longest matching prefix of a command line, or "".
+
+    The prefix must have at least `min_words` words.
+    """
     beginnings = (" ".join(words[:length]) for length in range(len(words), min_words - 1, -1))
     return next((SUBSTITUTES[beginning] for beginning in beginnings if beginning in SUBSTITUTES), "")
 
 
 def _same_verb(group: str, verb: str) -> str:
-    """Returns advice that names a synonym of the verb in the group, or the commands with that verb in other groups."""
+    """Suggests a command for an unknown verb, or returns "" if there is nothing to suggest.
+
+    It prefers a synonym in the same group, and otherwise names the commands with that verb in other groups.
+    """
     if synonym := _command_in(group, verb):
         return synonym
-    # A playground's commands act on test hosts, which is rarely what a guess such as `orch stack kill` means.
+    # Leave out the playground's commands: they act on test hosts, which is rarely what a guess such as `orch stack
+    # kill` means.
     found = [spelling for other in GROUPS if other != "playground" and (spelling := _spelling(other, verb))]
     choices = " or ".join(f"`{spelling}`" for spelling in found[:_MAX_SUGGESTIONS])
     if len(found) > _MAX_SUGGESTIONS:
@@ -69,7 +79,7 @@ def _same_verb(group: str, verb: str) -> str:
 
 
 def _group_for(noun: str) -> str:
-    """Returns the group for a kind of object in the singular or the plural, or ""."""
+    """Returns the command group for a noun, such as ``task`` for ``pods``, or "" if there is none."""
     for singular in (noun, noun.removesuffix("s"), noun.removesuffix("es")):
         for name, group in GROUPS.items():
             if name == NOUNS.get(singular, singular) or singular in group.aliases:
@@ -83,7 +93,7 @@ def _command_in(group: str, verb: str) -> str:
 
 
 def _spelling(group: str, verb: str) -> str:
-    """Returns the command line of a group's command for a verb or its synonym, or "" if the group has none."""
+    """Returns ``orch GROUP COMMAND`` for the group's command that matches a verb or its synonym, or ""."""
     for wanted in (verb, VERBS.get(verb)):
         for name, command in GROUPS[group].listed.items():
             if wanted == name or wanted in command.aliases:

@@ -45,11 +45,14 @@ def terminal_size() -> tuple[int, int]:
 
 @contextmanager
 def handling_signals(call: Callable[[int], object], *numbers: int) -> Iterator[None]:
-    """Passes the number of each of these signals to `call` on the event loop. Restores the earlier handlers on exit."""
+    """Handles the given signals during the block by calling `call` with the signal's number.
+
+    `call` runs on the event loop. The previous handlers are restored when the block ends.
+    """
     loop = asyncio.get_running_loop()
     earlier = {number: signal.getsignal(number) for number in numbers}
     for number in numbers:
-        if sys.platform == "win32":  # its event loop has no signal handlers
+        if sys.platform == "win32":  # The event loop on Windows does not support signal handlers.
             signal.signal(number, lambda received, _: loop.call_soon_threadsafe(call, received))
         else:
             loop.add_signal_handler(number, call, int(number))
@@ -63,7 +66,11 @@ def handling_signals(call: Callable[[int], object], *numbers: int) -> Iterator[N
 
 
 def forwarding_signals(call: Callable[[int], None]) -> AbstractContextManager[None]:
-    """Passes termination and user signals to ``call`` instead of exiting, with the numbers that they have on Linux."""
+    """Returns a context manager that catches signals so that they can be forwarded to a container.
+
+    Within the block, termination and user signals call `call` instead of ending this process. `call` gets the signal's
+    number on Linux, even if this machine numbers it differently.
+    """
     numbers = {getattr(signal, name): signal_number(name) for name in _FORWARDED_SIGNALS if hasattr(signal, name)}
     return handling_signals(lambda number: call(numbers[number]), *numbers)
 
@@ -74,11 +81,13 @@ async def standard_input() -> AsyncGenerator[bytes]:
     ready = asyncio.Event()
 
     def on_ready() -> None:
-        # Wake once per read. Standard input is shared with the shell and stays blocking, so an extra read would hang.
+        # Wake up only once per read. Standard input is shared with the shell and must stay blocking, so a read without
+        # data would hang.
         loop.remove_reader(0)
         ready.set()
 
-    # epoll rejects regular files. macOS misses their end, and Windows can watch only sockets.
+    # Read in a thread if the event loop cannot watch standard input: epoll rejects regular files, macOS misses their
+    # end, and Windows can watch only sockets.
     is_watched = False
     if sys.platform == "linux":
         with suppress(OSError):
@@ -102,7 +111,10 @@ async def standard_input() -> AsyncGenerator[bytes]:
 
 
 def _read_in_thread() -> asyncio.Future[bytes]:
-    """Reads standard input once. Unlike `asyncio.to_thread`, a read that blocks does not delay the exit."""
+    """Reads one chunk of standard input in a daemon thread, and returns a future for the data.
+
+    Unlike with `asyncio.to_thread`, a read that still blocks does not keep the process from exiting.
+    """
     result: Future[bytes] = Future()
     result.set_running_or_notify_cancel()
 
@@ -117,7 +129,7 @@ def _read_in_thread() -> asyncio.Future[bytes]:
 
 
 def write_output(stdout: bytes, stderr: bytes) -> None:
-    """Writes and flushes a process's output."""
+    """Writes a remote process's output to this process's stdout and stderr, unescaped, and flushes them."""
     for data, stream in ((stdout, sys.stdout), (stderr, sys.stderr)):
         if data:
             stream.buffer.write(data)

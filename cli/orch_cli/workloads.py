@@ -1,4 +1,4 @@
-"""Looks up a name that may be that of a stack or of a service."""
+"""Resolves a name that may refer to either a stack or a service."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ def name_of(workload: Stack | Service) -> str:
 
 
 async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service:
-    """Returns the stack or the service with a name, ID or ID prefix. A name takes precedence over an ID prefix.
+    """Looks up a name, ID or ID prefix among both stacks and services, and returns the match.
+
+    An exact name takes precedence over an ID prefix.
 
     Raises:
-        NotFound: there is neither.
-        InvalidArgument: there are both.
+        NotFound: no stack or service matches.
+        InvalidArgument: both a stack and a service match.
     """
     kind, _, name = reference.partition("/")
-    if name and NOUNS.get(kind, kind) == "service":  # kubectl's deployment/web
+    if name and NOUNS.get(kind, kind) == "service":  # Accept kubectl's form, as in deployment/web.
         return await cluster.services.get(name)
     found: list[Stack | Service] = []
     with suppress(orch.NotFound):
@@ -44,11 +46,14 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
 
 @asynccontextmanager
 async def redirecting(cluster: orch.Client, verb: str, reference: str) -> AsyncIterator[None]:
-    """Replaces a `NotFound` with an error that names the right command, if the name is that of a stack or service.
+    """Improves a `NotFound` from the block if the user applied a command to the wrong kind of object.
+
+    If `reference` turns out to name a stack or service, the new error suggests the right command, such as ``orch stack
+    stop NAME`` for ``orch stop NAME``.
 
     Args:
-        cluster: is asked only after a `NotFound`.
-        verb: ``start``, ``stop``, ``restart``, ``rm``, ``history`` or ``ps``.
+        cluster: the client, which is used only after a `NotFound`.
+        verb: the command that the user ran: ``start``, ``stop``, ``restart``, ``rm``, ``history`` or ``ps``.
         reference: the name that the user gave.
     """
     try:
@@ -82,7 +87,10 @@ def _history_command(service: Service, stack: str) -> str:
 
 
 def _service_command(verb: str, service: Service) -> str:
-    """Returns the command that applies a verb to a service, or "" if the user has typed the right one."""
+    """Returns the command to suggest to a user who has run ``orch VERB`` on a service, or "".
+
+    The result is empty if the user's command was already the right one.
+    """
     name = name_of(service)
     stack = service.spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else ""
     if verb == "ps" or is_standalone(service):

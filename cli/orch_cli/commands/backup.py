@@ -1,4 +1,7 @@
-"""``orch backup``: backups of volumes, the state and local images to a target outside the cluster."""
+"""``orch backup``: manages backups of volumes, the cluster state and local images.
+
+The backups are stored at the backup target, which is a bucket, SFTP server or shared directory outside the cluster.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +135,8 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             return EXIT_OK
         records = sorted(await cluster.backups.records(), key=lambda record: natural_key(record.id))
         info = await cluster.cluster.info()
-    if arguments.quiet:  # other commands take these names as volumes
+    # Scripts pass these names to commands that expect volumes, so omit the records of the state and images.
+    if arguments.quiet:
         records = [record for record in records if volume_of(record.id)]
     print_listing(_RECORDS, _RECORDS.rows(records), arguments)
     if info.cluster.backups_paused_since_unix_ms:

@@ -1,4 +1,7 @@
-"""The options that say how to reach a backup target, for ``orch backup target set`` and ``orch cluster restore``."""
+"""The options that give the credentials and the recovery key for a backup target.
+
+``orch backup target set`` and ``orch cluster restore`` share these options.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from orch_proto.backups_pb2 import BackupTarget
 
 
 def add_target_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `read_target` and `read_recovery_key` read."""
+    """Adds the options that name the files with a backup target's credentials and recovery key.
+
+    `read_target` and `read_recovery_key` read these files.
+    """
     for flag, text in (
         ("--env-file", "for S3: a file that sets AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
         ("--ca-file", "for S3: the certificate of a private CA"),
@@ -22,12 +28,16 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
 
 
 def has_target_options(arguments: argparse.Namespace) -> bool:
-    """Returns whether any of those options is given."""
+    """Returns whether the user gave any option for a backup target's credentials or recovery key."""
     return any((arguments.env_file, arguments.ca_file, arguments.ssh_key, arguments.known_hosts, arguments.key_file))
 
 
 def read_target(url: str, arguments: argparse.Namespace) -> BackupTarget:
-    """Returns a target with its credentials. Raises `UsageError` if a file cannot be read."""
+    """Returns the backup target at `url`, with the credentials from the files that the options name.
+
+    Raises:
+        UsageError: a file cannot be read.
+    """
     return BackupTarget(
         url=url,
         environment=read_variables(arguments.env_file),
@@ -38,7 +48,11 @@ def read_target(url: str, arguments: argparse.Namespace) -> BackupTarget:
 
 
 def read_recovery_key(arguments: argparse.Namespace) -> str:
-    """Returns the key in ``--key-file``, or an empty string without that option. Raises `UsageError` if it has none."""
+    """Returns the backups' recovery key from ``--key-file``, or an empty string without that option.
+
+    Raises:
+        UsageError: the file cannot be read, is empty, or contains more than the key.
+    """
     words = read_text(arguments.key_file).split()
     if arguments.key_file and len(words) != 1:
         why = "it must contain only the key" if words else "it is empty"

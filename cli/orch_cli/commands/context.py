@@ -28,7 +28,10 @@ from orch_support.text import natural_key
 
 @dataclasses.dataclass
 class _Summary:
-    """As much as can be read of a context."""
+    """A row of ``orch context ls``: one saved connection to a cluster.
+
+    If the context is damaged, the fields that could not be read stay empty.
+    """
 
     name: str
     is_current: bool
@@ -36,7 +39,7 @@ class _Summary:
     endpoints: tuple[str, ...] = ()
     user: str = ""
     expires_at_unix_ms: int = 0
-    #: Why it is unusable, if it is.
+    #: Why the context cannot be used, or empty if it can.
     error: str = ""
 
 
@@ -265,7 +268,7 @@ async def _run_docker_env(arguments: argparse.Namespace) -> int:
     except OSError as error:
         raise CliError(f"cannot write to {directory}", str(error), "choose another directory") from error
     endpoint = await choose_manager(context)
-    if endpoint is None:  # a firewall may pass only Docker's port
+    if endpoint is None:  # No manager answers, but a firewall may allow only the Docker API's port.
         endpoint = context.endpoints[0]
         warn(f"no manager of the context {context.name} answers, so DOCKER_HOST names the first")
     address = Address(parse_address(endpoint).host, arguments.port or defaults.DOCKER_TLS_PORT)
@@ -276,7 +279,10 @@ async def _run_docker_env(arguments: argparse.Namespace) -> int:
 
 
 def _docker_url(ssh_url: str) -> str:
-    """Returns the address of the Docker API. A socket in an ssh address is the manager's, which is next to it."""
+    """Converts a context's ``ssh://`` URL into the URL of the Docker API on the same host.
+
+    A path in the URL names the manager's socket, so it is replaced by ``docker.sock`` in the same directory.
+    """
     path = urlsplit(ssh_url).path
     return ssh_url.removesuffix(path) + (f"{os.path.dirname(path)}/docker.sock" if path.strip("/") else "")
 

@@ -1,4 +1,4 @@
-"""``orch dns-zone``: the DNS zones in which the cluster answers the CA's challenges."""
+"""``orch dns-zone``: manages the DNS zones in which the cluster answers ACME DNS-01 challenges."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _configure_settings(parser: argparse.ArgumentParser, *, is_new: bool) -> Non
 
 
 def _run_save(arguments: argparse.Namespace, *, is_new: bool) -> Coroutine[Any, Any, int]:
-    # Ctrl-C cannot interrupt a read once the event loop runs.
+    # Read the credentials before the event loop starts, because after that Ctrl-C cannot interrupt a blocking read.
     return _save(arguments, read_variables(arguments.env_file), is_new=is_new)
 
 

@@ -24,9 +24,9 @@ from orch_support.text import counted, natural_key
 @dataclass(slots=True)
 class _Report:
     findings: list[Diagnosis] = field(default_factory=list)
-    #: What was examined, for the last line.
+    #: One phrase for each check that ran, such as "etcd examined". They form the summary in the last line.
     examined: list[str] = field(default_factory=list)
-    #: The measurements, as text and as JSON.
+    #: The measurements as lines of text. `document` has the measurements for JSON output.
     lines: list[str] = field(default_factory=list)
     document: dict[str, object] = field(default_factory=dict)
 
@@ -38,7 +38,8 @@ async def _run(arguments: argparse.Namespace, *, etcd: bool, network: bool, rout
             info = await cluster.cluster.info(all_managers=True)
             if info.HasField("datastore"):
                 _add_etcd(report, info)
-                network = network and bool(info.leader_node_id)  # only the leader can call the nodes
+                # Skip the network test without a leader, because only the leader can call the nodes.
+                network = network and bool(info.leader_node_id)
             elif not network and info.datastore_type == "etcd":
                 raise CliError("cannot examine etcd", "only administrators may", "ask one to run this command")
             elif not network:

@@ -84,11 +84,16 @@ def _event_fields(event: ClusterEvent) -> dict[str, object]:
 
 
 class _Story:
-    """Prints events as sentences. Before `fold_until_unix_ms`, it counts the repeats of a service's failure."""
+    """Prints cluster events as sentences, and collapses repeated task events such as those of a crash loop.
+
+    Task events are repeats if they have the same service, action and reason. The first is printed, and the repeats are
+    summarised in one line. Only events older than `fold_until_unix_ms` are collapsed.
+    """
 
     def __init__(self, fold_until_unix_ms: int) -> None:
         self._fold_until_unix_ms = fold_until_unix_ms
-        #: For each failure since the last event of another kind: how often it was repeated, and its last event.
+        #: The task events since the last event of another kind. Maps (service, action, reason) to the number of repeats
+        #: and the latest event.
         self._repeats: dict[tuple[str, str, str], tuple[int, ClusterEvent]] = {}
 
     def add(self, event: ClusterEvent) -> None:
@@ -117,7 +122,11 @@ def _sentence(event: ClusterEvent) -> str:
 
 
 async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int, until_unix_ms: int) -> int:
-    """Prints the stored records, then new ones. With ``--no-follow``, fails if a manager's records are missing."""
+    """Prints the managers' audit records that match the filters, and then follows new records.
+
+    With ``--no-follow``, it stops after the stored records, and returns an error status if a manager's records are
+    missing.
+    """
     filters = read_filters(arguments, _AUDIT_FILTERS)
     template = chosen_template(arguments.format)
     render = template.render if template else json.dumps
@@ -139,13 +148,13 @@ def _contains(text: str, wanted: list[str]) -> bool:
 
 
 def _fields(record: AuditRecord) -> dict[str, object]:
-    """Formats a record as it appears in the managers' audit files."""
+    """Returns an audit record as a dict, with the same fields as in the managers' audit files."""
     fields = {field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields}
     return fields | {"privileges": list(record.privileges)}
 
 
 def _as_text(record: AuditRecord) -> str:
-    """Formats a record as a sentence: who did what, and how it ended."""
+    """Formats an audit record as one line that says who did what, and with which outcome."""
     caller = f"{record.caller} from {record.address}" if record.address not in ("", "unix") else record.caller
     if record.decision == "denied":
         outcome = f"denied, {record.reason}"

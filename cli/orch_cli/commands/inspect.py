@@ -1,4 +1,4 @@
-"""``orch inspect``, and the ``inspect`` of each kind of object."""
+"""``orch inspect``, and the ``inspect`` command of each group: prints the details of objects."""
 
 from __future__ import annotations
 
@@ -32,12 +32,17 @@ from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
 from orch_support.units import format_duration_ms
 
-#: In the order of the search. Images and volumes come last because every node must be asked for them.
+#: The kinds of objects that ``orch inspect`` searches, in order. Images and volumes come last because every node must
+#: be asked for them.
 KINDS: Final = ("container", "service", "node", "network", "secret", "config", "stack", "image", "volume")
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    """Prints the objects that exist and reports those that do not. The command's group gives their kind."""
+    """Prints the details of each named object, and an error for each name that is not found.
+
+    The kind of object comes from ``--type`` or from the command's group, as in ``orch node inspect``. Without either,
+    all kinds are searched.
+    """
     kind = getattr(arguments, "type", arguments.command_group)
     found: list[InspectedObject] = []
     async with connect(arguments) as cluster:
@@ -54,16 +59,20 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 class InspectedObject(NamedTuple):
-    """An object in orch's form (`value`) and in Docker's (`document`)."""
+    """An object that ``orch inspect`` found, as orch's own JSON (`value`) and as Docker's (`document`)."""
 
     value: dict[str, Any]
     document: dict[str, Any]
-    #: False if it was found by an ID prefix or a short name.
+    #: Whether the object was found by its full name or ID, rather than by an ID prefix or a short name.
     is_exact: bool = True
 
 
 class ObjectInspector:
-    """Looks up objects: images and volumes on `node` if given. Without `docker_form`, documents may be empty."""
+    """Looks up objects of any kind by name or ID, and converts them to JSON for ``orch inspect``.
+
+    If `node` is set, images and volumes are looked up only on that node. `docker_form` also requests Docker's JSON for
+    each object; without it, `InspectedObject.document` may be empty.
+    """
 
     def __init__(self, cluster: Client, node: str, *, docker_form: bool, is_stale: bool = False) -> None:
         self._is_stale = is_stale
@@ -73,7 +82,14 @@ class ObjectInspector:
         self._lists: dict[str, dict[str, Any]] = {}
 
     async def search(self, kinds: Sequence[str], reference: str) -> list[InspectedObject]:
-        """Returns the first exact match among the kinds, or else the only other match. Raises `OrchError` if none."""
+        """Finds an object whose kind is unknown, by trying each of `kinds` in order.
+
+        The first match by full name or ID wins. Otherwise, a match by ID prefix or short name is returned.
+
+        Raises:
+            NotFound: no object matches.
+            InvalidArgument: the reference is ambiguous.
+        """
         inexact: dict[str, tuple[str, list[InspectedObject]]] = {}
         failure: OrchError | None = None
         for kind in kinds:
@@ -87,7 +103,7 @@ class ObjectInspector:
                 continue
             if found[0].is_exact:
                 return found
-            # A container is also found as a service.
+            # A standalone container is also found as a service, so both matches are keyed by the service's ID.
             object_id = found[0].value.get("service_id") or found[0].value["id"]
             inexact.setdefault(object_id, (kind, found))
         if len(inexact) > 1 and len(reference) >= SHORTEST_PREFIX:
@@ -102,7 +118,14 @@ class ObjectInspector:
         raise NotFound(f"cannot find '{reference}'", "no object has this name or ID", advice)
 
     async def describe(self, kind: str, reference: str) -> list[InspectedObject]:
-        """Returns an object, or each variant of an image or volume. Raises `OrchError` if there is none."""
+        """Looks up an object of a known kind by name or ID.
+
+        The list has one element, except that an image name may mean different images on different nodes, and a volume
+        may have copies on several nodes.
+
+        Raises:
+            OrchError: there is no such object.
+        """
         if kind == "image":
             return await self._images(reference, self._node)
         if kind == "volume":
@@ -116,7 +139,7 @@ class ObjectInspector:
             value |= await self._node_volumes(item)
         if self._docker_form:
             document = await self._document(item)
-            if kind == "container":  # Templates see the task's fields too.
+            if kind == "container":  # Templates can use the fields of Docker's task as well as those of its container.
                 value = value | document
                 document = await self._container(item)
         return [InspectedObject(value, document, reference in _full_names(item))]
@@ -183,7 +206,7 @@ class ObjectInspector:
     async def _node_volumes(self, node: Node) -> dict[str, Any]:
         try:
             copies = await self._cluster.volumes.recorded(node=node.id)
-        except OrchError:  # the node itself is still worth showing
+        except OrchError:  # Show the node even if its volumes cannot be listed.
             return {}
         found = [{"volume": each.name, "state": copy_state(each), "replicas": [*each.replicas]} for each in copies]
         return {"volumes": found} if found else {}

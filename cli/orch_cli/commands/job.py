@@ -24,7 +24,10 @@ from orch_support.clock import now_unix_ms
 
 
 def _last_run(job: orch.Job) -> JobRun | None:
-    """Returns the newest run that took place. Those that were skipped or missed have no number."""
+    """Returns a job's most recent run that actually started, or None if there is none.
+
+    Scheduled runs that were skipped or missed have no number, and are ignored.
+    """
     return next((run for run in reversed(job.runs) if run.number), None)
 
 
@@ -58,7 +61,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _tasks_of(job: orch.Job, run: JobRun) -> list[Task]:
-    """Returns the tasks of a run whose processes have started."""
+    """Returns the tasks that belong to one run of a job and have started their process."""
     started = (task for task in job.tasks if task.status.container.started_at_unix_ms)
     return [task for task in started if task.job_iteration == run.number]
 
@@ -121,7 +124,7 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 
 
 async def _print_logs(cluster: orch.Client, job: orch.Job, task: Task, *, follow: bool = False) -> None:
-    """Prints a task's output, with a prefix unless the job has only one replica."""
+    """Prints the logs of a job's task. Lines are prefixed with the task unless the job has one replica."""
     is_alone = job.service.spec.mode.replicated_job.total_completions == 1
     style = argparse.Namespace(raw=is_alone, timestamps=False, no_task_ids=True)
     out, err = (LineWriter(stream.buffer, style, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))

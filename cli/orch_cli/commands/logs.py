@@ -1,4 +1,4 @@
-"""``orch logs``: the output of services and tasks, from all nodes that run them."""
+"""``orch logs``: prints the output of services and tasks, collected from all nodes that run them."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def parse_tail(text: str) -> int:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    """Prints log lines as they arrive."""
+    """Runs ``orch logs``: streams the logs of the named services, tasks or stack to stdout and stderr."""
     if bool(arguments.targets) == bool(arguments.stack):
         raise UsageError(
             "cannot show logs", "specify either services and tasks, or --stack", "for example: `orch logs NAME`"
@@ -68,7 +68,8 @@ async def _run(arguments: argparse.Namespace) -> int:
     tail = parse_tail(arguments.tail)
     since, until = parse_time_range(arguments.since, arguments.until, "cannot show logs")
     out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
-    # On a terminal, or with 2>&1, a line of one stream can interrupt a line of the other.
+    # On a terminal or with 2>&1, both streams share one writer, because a line of one stream can interrupt a line of
+    # the other.
     if _is_same_file(sys.stdout.buffer, sys.stderr.buffer):
         err = out
     try:
@@ -109,9 +110,10 @@ def _is_same_file(first: BinaryIO, second: BinaryIO) -> bool:
 
 
 class LineWriter:
-    """Writes container output to a file byte for byte. A line that arrives in parts gets its prefix once.
+    """Writes containers' log lines to a binary file, each with a prefix that names its task.
 
-    On a terminal, control characters other than colours are escaped unless ``--raw`` is given.
+    A line that arrives in several parts is prefixed only once. The output is copied byte for byte, except on a
+    terminal, where control characters other than colours are escaped unless ``--raw`` is given.
     """
 
     def __init__(self, file: BinaryIO, arguments: argparse.Namespace, *, colour: bool) -> None:
@@ -119,11 +121,11 @@ class LineWriter:
         self._arguments = arguments
         self._colour = colour
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
-        #: The task and stream whose line has not ended yet.
+        #: The (task ID, stream) whose last line has no newline yet, or None if the output is at the start of a line.
         self._unfinished: tuple[str, str] | None = None
 
     def write(self, line: LogLine) -> None:
-        """Writes a line, a part of one, or a note from orch."""
+        """Writes a log entry: a container's line, a part of such a line, or a notice from orch itself."""
         source = (line.task_id, line.stream)
         if source != self._unfinished:
             self.end_line()
@@ -136,7 +138,7 @@ class LineWriter:
         self._unfinished = None if data.endswith(b"\n") else source
 
     def end_line(self) -> None:
-        """Terminates an incomplete line, unless raw output was requested."""
+        """Writes a newline if the last log line is incomplete, unless lines have no prefix or timestamp."""
         has_headings = self._arguments.timestamps or not self._arguments.raw
         if self._unfinished and has_headings:
             self._file.write(b"\n")
@@ -155,7 +157,7 @@ def _prefix(line: LogLine, arguments: argparse.Namespace, *, colour: bool) -> st
     text = escape_line(f"{name}{task}@{line.node_hostname or line.node_id}")
     if not colour:
         return text
-    # Derived from the name, so that a task keeps its colour.
+    # The colour is derived from the service and slot, so that it is the same on every line.
     code = _COLOURS[sum(name.encode()) % len(_COLOURS)]
     return f"\x1b[{code}m{text}\x1b[0m"
 

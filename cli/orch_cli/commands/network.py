@@ -48,7 +48,8 @@ NETWORKS: Final = Listing[Network](
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = read_filters(arguments)
-    # The SCOPE column differs from the Docker API's scope, and Docker's word for "cluster" is "swarm".
+    # Filter on the SCOPE column, because it differs from the Docker API's scope. Docker's "swarm" is accepted for
+    # "cluster".
     scopes = {scope.replace("swarm", "cluster") for scope in filters.pop("scope")}
     async with connect(arguments) as cluster:
         networks = await cluster.networks.list(*take_for_manager(filters, "stack"))
@@ -123,7 +124,10 @@ def _take_mtu(options: dict[str, str]) -> int:
 
 
 def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
-    """Returns a pool for each ``--subnet``, with the gateway, range and auxiliary addresses that lie in it."""
+    """Returns an IPAM pool for each ``--subnet`` of ``orch network create``.
+
+    Each ``--gateway``, ``--ip-range`` and ``--aux-address`` goes to the pool whose subnet contains it.
+    """
     pools = {_network("--subnet", text): IpamPool(subnet=text) for text in arguments.subnet}
 
     def pool_of(option: str, text: str) -> IpamPool:
@@ -181,7 +185,8 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)  # Docker's, to skip its question
+    # Accepted for compatibility with Docker, where it skips the confirmation prompt.
+    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
     add_prune_filter_option(parser, PRUNE_FILTERS)
 
 

@@ -33,7 +33,7 @@ from orch_support.text import natural_key
 
 class _ListedNode(NamedTuple):
     node: Node
-    #: Whether it is the manager that served the request.
+    #: Whether this node is the manager that served the request.
     is_self: bool
 
 
@@ -72,7 +72,7 @@ NODES: Final = Listing[_ListedNode](
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = read_filters(arguments)
-    # In Docker, `label` means the labels of the daemon. orchd has none, so it means those of the node here.
+    # In Docker, the `label` filter matches the daemon's labels. orchd has none, so here it matches the node's labels.
     labels = Filters({"node.label": filters.pop("label")}, NODE_FILTERS)
     async with connect(arguments) as cluster:
         nodes = await cluster.nodes.list()
@@ -190,11 +190,12 @@ async def _run_drain(arguments: argparse.Namespace) -> int:
             warn(*result.warnings)
             print(reference, flush=True)
 
-        # All nodes are drained before the wait, so that no task moves from one of them to the next.
+        # Mark all nodes as draining before waiting, so that no task moves to a node that is about to be drained.
         status = await for_each(arguments.references, drain)
         if not drained:
             return status
-        updates = cluster.nodes.follow_drain(*drained, timeout_s=waiter.timeout_s)  # a move may have taken hours
+        # Wait with the full timeout, because moving the volumes may have taken hours.
+        updates = cluster.nodes.follow_drain(*drained, timeout_s=waiter.timeout_s)
         subject = f"the drain of {', '.join(node.description.hostname for node in drained)}"
         return await waiter.wait(cluster, updates, subject, "orch ps") or status
 
@@ -213,7 +214,7 @@ async def _set_roles(arguments: argparse.Namespace, *, role: str) -> int:
 
         async def handle(reference: str) -> None:
             result = await change(reference)
-            if result:  # only the final number of managers matters
+            if result:  # Keep only the last change's warnings, because only the final number of managers matters.
                 last_warnings[:] = result.warnings
             print(f"Node {reference} will become a {role}." if result else f"Node {reference} is already a {role}.")
 
@@ -234,10 +235,12 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     last_warnings: list[str] = []
 
     async def remove(cluster: orch.Client, reference: str) -> None:
-        # Only the final number of managers matters. A plan tells the warnings about them from those about lost data.
+        # When several nodes are removed, only the last warnings about the number of managers matter. Planning the
+        # removal first identifies those warnings, so that the warnings about lost data are still printed for every
+        # node.
         about_managers: list[str] = []
         if arguments.force and len(arguments.references) > 1:
-            with suppress(orch.OrchError):  # the removal reports its own errors
+            with suppress(orch.OrchError):  # If planning fails, the removal below reports the error.
                 about_managers += (await cluster.nodes.plan_removal(reference, force=True)).warnings
         warnings = await cluster.nodes.remove(reference, force=arguments.force, rejoin=arguments.rejoin)
         warn(*(each for each in warnings if each not in about_managers))

@@ -1,4 +1,4 @@
-"""``orch node add|upgrade``: installs orch on hosts through ssh (decision 93)."""
+"""``orch node add|upgrade``: installs or upgrades orch on hosts through ssh (decision 93)."""
 
 from __future__ import annotations
 
@@ -28,12 +28,16 @@ from orch_support.cancellation import TaskGroup
 from orch_support.errors import ExplainedError
 
 _PARALLEL_HOSTS: Final = 16
-#: How long an upgraded node must stay healthy. The leader needs some of it to notice a manager that has not returned.
+#: How long an upgraded node must stay healthy before the upgrade continues. This includes the time that the leader
+#: needs to notice that a manager has not come back.
 _STEADY_S: Final = 5.0
 
 
 async def _succeeds(step: Awaitable[None]) -> bool:
-    """Prints the error of a step, so that the other hosts can continue."""
+    """Awaits a step on one host, and returns whether it succeeded.
+
+    An error is printed instead of raised, so that the work on the other hosts continues.
+    """
     try:
         await step
     except ExplainedError as error:
@@ -61,7 +65,7 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
 async def _run_add(arguments: argparse.Namespace) -> int:
     destinations = list(dict.fromkeys(arguments.destinations))
     for destination in destinations:
-        ssh_command(destination)  # refuses an invalid one before any login
+        ssh_command(destination)  # Validate every ssh destination before logging in to any host.
     async with connect(arguments) as cluster, AsyncExitStack() as logins:
         addition = _Addition(cluster, await cluster.cluster.join_tokens(), arguments.role, arguments.availability)
         for node in filter(is_manager, await cluster.nodes.list()):
@@ -88,7 +92,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
 
 
 class _Addition:
-    """Adds hosts to a cluster in one role."""
+    """One run of ``orch node add``: installs orch on hosts, and joins them all as workers or as managers."""
 
     def __init__(self, cluster: orch.Client, tokens: JoinTokensResponse, role: str, availability: str) -> None:
         self._cluster = cluster
@@ -96,11 +100,14 @@ class _Addition:
         self._role = role
         self._availability = availability
         self._permits = asyncio.Semaphore(_PARALLEL_HOSTS)
-        #: The destination that has claimed each host name.
+        #: Maps each case-folded host name to the ssh destination that reported it, to detect two hosts with one name.
         self._names: dict[str, str] = {}
 
     async def add(self, shell: RootShell) -> None:
-        """Takes a host from whichever state it is in to a node that is ready."""
+        """Installs orch on a host, joins the host to the cluster, and waits until its node is ready.
+
+        Steps that are already done are skipped, so it is safe to repeat.
+        """
         try:
             async with self._permits:
                 node, is_new = await self._join(shell)
@@ -115,7 +122,11 @@ class _Addition:
             warn(f"to make it a manager, run: orch node promote {node.description.hostname}")
 
     async def _record_destination(self, destination: str, node: Node, *, is_new: bool) -> None:
-        """Labels a node with its destination, or prints how to if the host may be posing as that node."""
+        """Stores the host's ssh destination in a label of its node, for ``orch node upgrade`` to use.
+
+        If the host could be impersonating an existing node, the label is not set. A warning then shows the command that
+        sets it.
+        """
         name = node.description.hostname
         if is_new or decisions.names_node(ssh_host(destination), node):
             label = {SSH_LABEL: destination}
@@ -131,7 +142,11 @@ class _Addition:
             raise CliError(f"cannot add {shell.name}", why, "rename one with hostnamectl")
 
     async def _join(self, shell: RootShell) -> tuple[Node, bool]:
-        """Returns the node that the host says it is, and whether that node has just joined under its name."""
+        """Installs orch on a host and joins the host to the cluster, unless it is already a member.
+
+        Returns:
+            The node that the host claims to be, and whether that node has just joined under the host's own name.
+        """
         cluster = self._cluster
         what = f"cannot add {shell.name}"
         report(shell, "checking")
@@ -153,7 +168,8 @@ class _Addition:
         except CliError as error:
             if not (await read_facts(shell)).daemon.node_id:
                 raise
-            report(shell, f"waiting: {error.why}")  # it has joined, and its daemon carries on
+            # The command failed, but the host has joined, and its daemon continues in the background.
+            report(shell, f"waiting: {error.why}")
         node = await cluster.nodes.get((await read_facts(shell)).daemon.node_id)
         if any(each.id == node.id for each in nodes):
             why = f"it claims to have become {node.description.hostname}, which was a node before"
@@ -186,9 +202,9 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
         plan = await upgrade.pending()
         if any(map(is_manager, plan)):
             await check_schema_migration(cluster)
-        destinations = {own_id: ""}  # this host needs no ssh
+        destinations = {own_id: ""}  # An empty destination means this host, which needs no ssh.
         for name, destination in parse_pairs(arguments.ssh, "destination").items():
-            ssh_command(destination)  # refuses an invalid one before any login
+            ssh_command(destination)  # Validate every ssh destination before logging in to any host.
             named = await cluster.nodes.get(name)
             destinations[named.id] = destination
         destinations = decisions.ssh_destinations(plan, destinations)
@@ -204,7 +220,7 @@ async def _run_upgrade(arguments: argparse.Namespace) -> int:
 
 
 class _Upgrade:
-    """Checks all nodes first, and then upgrades them one at a time."""
+    """One run of ``orch node upgrade``: checks all nodes first, and then upgrades them one at a time."""
 
     def __init__(
         self, cluster: orch.Client, logins: AsyncExitStack, own_id: str, *, skip_down: bool, force: bool
@@ -214,13 +230,17 @@ class _Upgrade:
         self._own_id = own_id
         self._skip_down = skip_down
         self._force = force
-        #: The shells of the nodes that were checked and are not upgraded yet, by node ID.
+        #: Root shells on the nodes that have been checked but not yet upgraded, by node ID.
         self._shells: dict[str, RootShell] = {}
         #: The IDs of the nodes that --skip-down leaves out, although the cluster does not count them as down yet.
         self._skipped: set[str] = set()
 
     async def pending(self) -> list[Node]:
-        """Returns the nodes that need the upgrade, in order. Raises `CliError` if it is not safe to continue."""
+        """Returns the nodes that do not run this version of orch yet, in the order in which to upgrade them.
+
+        Raises:
+            CliError: the state of the cluster makes it unsafe to continue the upgrade.
+        """
         nodes, info = await settled_view(self._cluster)
         nodes = [node for node in nodes if node.id not in self._skipped]
         refusals = decisions.upgrade_refusals(nodes, info, VERSION, skip_down=self._skip_down, force=self._force)
@@ -228,18 +248,27 @@ class _Upgrade:
         return decisions.upgrade_order(nodes, info, VERSION, self._own_id)
 
     async def check_all(self, plan: list[Node], destinations: dict[str, str]) -> None:
-        """Logs in to the nodes. Raises `CliError` if one can neither be upgraded nor left out."""
+        """Logs in to each node in `plan`, and checks that it can be upgraded.
+
+        `destinations` maps node IDs to ssh destinations.
+
+        Raises:
+            CliError: a node fails the check, and ``--skip-down`` does not leave it out.
+        """
         failed = [node for node in plan if not await _succeeds(self._check(node, destinations[node.id]))]
         if failed and self._skip_down:
-            # Until its node counts as down, an old manager without power looks like one that the schema migration
-            # stopped.
+            # Skip the unhealthy nodes that failed the check. Until its node is marked down, an old manager that has
+            # lost power looks the same as a manager that the schema migration has stopped.
             info = await self._cluster.cluster.info()
             self._skipped = {node.id for node in failed if decisions.trouble(node, info)}
         if any(node.id not in self._skipped for node in failed):
             raise CliError("no node was upgraded")
 
     async def _check(self, node: Node, destination: str) -> None:
-        """Logs in to a node. Raises `CliError` if it cannot be upgraded."""
+        """Opens a root shell on a node, and checks that the host is that node and can be upgraded.
+
+        The shell is kept for the upgrade. Raises `CliError` if the login or a check fails.
+        """
         shell = await self._logins.enter_async_context(root_shell(destination))
         self._shells[node.id] = shell
         facts = await read_facts(shell)
@@ -251,7 +280,7 @@ class _Upgrade:
         report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
 
     async def run(self) -> None:
-        """Upgrades the nodes that were checked."""
+        """Upgrades the nodes that passed `check_all` one at a time, and waits until each is healthy again."""
         cluster = self._cluster
         while node := await self._next_node():
             shell = self._shells.pop(node.id)
@@ -264,7 +293,7 @@ class _Upgrade:
             refuse("stopped the upgrade", decisions.restart_refusals(node, await cluster.nodes.get(node.id)))
 
     async def _next_node(self) -> Node | None:
-        # The cluster is checked again before each node: another may have failed, or become the leader.
+        # Check the cluster again before each upgrade, because another node may have failed or become the leader.
         for node in await self.pending():
             if node.id in self._shells:
                 return node
@@ -272,7 +301,7 @@ class _Upgrade:
 
 
 async def _own_node_id() -> str:
-    """Returns the ID of this machine's node, or an empty string on a machine such as a laptop."""
+    """Returns the node ID of this machine, or an empty string if it is not a node, as on a laptop."""
     try:
         async with orch.connect_daemon(SYSTEM_HOST) as daemon:
             return (await daemon.info()).node_id

@@ -1,4 +1,4 @@
-"""``orch notify``: where the cluster sends a message when a problem appears and when it clears."""
+"""``orch notify``: manages the receivers that are notified when a problem appears or clears."""
 
 from __future__ import annotations
 

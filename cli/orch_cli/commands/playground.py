@@ -48,7 +48,11 @@ def _handler(
     *,
     options_first: bool = False,
 ) -> CommandHandler:
-    """Returns a handler that takes ``--name``, and runs only as root and on this machine."""
+    """Builds the `CommandHandler` for an ``orch playground`` command.
+
+    The handler adds the ``--name`` option. Before it calls `run`, it refuses ``--host`` and checks that the user is
+    root on Linux.
+    """
 
     def configure_with_name(parser: argparse.ArgumentParser) -> None:
         name_help = f"playground name (default: ${NAME_VARIABLE}, or {DEFAULT_NAME})"
@@ -239,7 +243,7 @@ def _env(options: argparse.Namespace) -> int:
 
 
 def _hosts(node: NodeLayout) -> dict[str, str]:
-    """Returns the variables that point `orch` and `docker` at ``node``."""
+    """Returns the environment variables that point ``orch`` and ``docker`` at a playground's node."""
     return {"ORCH_HOST": f"unix://{node.manager_socket}", "DOCKER_HOST": f"unix://{node.docker_socket}"}
 
 
@@ -267,7 +271,10 @@ def _exec(options: argparse.Namespace) -> int:
 
 
 def _environment(layout: Layout, node: NodeLayout) -> dict[str, str]:
-    """Returns an environment in which `orch` is this installation and connects to ``node``."""
+    """Returns the environment for a command that ``orch playground exec`` runs on a node.
+
+    This installation of orch comes first in ``PATH``, and ``orch`` and ``docker`` connect to that node.
+    """
     own_directory = str(tools.scripts_directory())
     path = os.pathsep.join([own_directory, os.environ.get("PATH", os.defpath)])
     return {**os.environ, "PATH": path, **_hosts(node), **etcd.environment(layout)}

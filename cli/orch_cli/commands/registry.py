@@ -1,4 +1,4 @@
-"""``orch registry``, ``orch login`` and ``orch logout``: registry credentials stored in the cluster."""
+"""``orch registry``, ``orch login`` and ``orch logout``: manages the cluster's registry credentials."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ def _configure_logout(parser: argparse.ArgumentParser) -> None:
 
 
 def _registry(arguments: argparse.Namespace) -> str:
-    """Returns the normalised registry name.
+    """Returns the registry argument as ``HOST[:PORT]``, with one name for all of Docker Hub's hosts.
 
     Raises:
-        UsageError: the name is invalid.
+        UsageError: the argument is not a host name.
     """
     name = str(arguments.registry).removeprefix("https://").removeprefix("http://").rstrip("/")
     is_host = bool(name) and "/" not in name and not any(character.isspace() for character in name)
@@ -64,7 +64,10 @@ def _registry(arguments: argparse.Namespace) -> str:
 
 
 def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
-    """Returns the user name and password. The password is never an argument, which other users could see."""
+    """Returns (user name, password) for a registry login, from ``--username``, standard input or prompts.
+
+    The password is never a command-line argument, because other users of the machine could see it.
+    """
     username = arguments.username
     if arguments.password_stdin:
         if not username:
@@ -81,7 +84,7 @@ def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
 
 
 def _run_login(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
-    # Ctrl-C cannot interrupt a prompt once the event loop runs.
+    # Prompt before the event loop starts, because after that Ctrl-C cannot interrupt a blocking read.
     return _login(arguments, _registry(arguments), *_read_credentials(arguments))
 
 

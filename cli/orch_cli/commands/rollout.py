@@ -32,7 +32,12 @@ def _configure_references(parser: argparse.ArgumentParser) -> None:
 async def _for_each_service(
     cluster: orch.Client, references: list[str], verb: str, work: Callable[[Service], Awaitable[None]]
 ) -> int:
-    """Runs `work` like `for_each`, for each named service and for the services of a stack that `verb` applies to."""
+    """Calls `work` for each service whose rollout is to be paused or resumed, and returns the exit status.
+
+    A reference names a service or a stack. For a stack, `verb` selects the services: those with a paused rollout for
+    ``resume``, and those with an unfinished rollout for ``pause``. An error is printed, and the remaining references
+    are still handled.
+    """
     states, condition = (PAUSED, "paused") if verb == "resume" else (UNFINISHED, "in progress")
 
     async def handle(reference: str) -> None:
@@ -151,7 +156,7 @@ def _configure_undo(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_undo(arguments: argparse.Namespace) -> int:
-    if arguments.reference == "":  # an unset variable in a script must not select the stack of the current directory
+    if arguments.reference == "":  # An unset variable in a script must not select the stack of the current directory.
         raise UsageError("cannot roll back", "the name is empty", "`orch ls` lists the stacks")
     arguments.stack = stack_name(arguments, arguments.reference or "")
     if arguments.stack != arguments.reference:  # the name comes from a stack file

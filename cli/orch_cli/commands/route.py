@@ -1,4 +1,4 @@
-"""``orch route``: the routes of all services, and the root of the local CA."""
+"""``orch route``: lists the HTTPS routes of all services, and prints the local CA's root certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``orch secret`` and ``orch config``. They work alike, except that a secret's data cannot be read back."""
+"""``orch secret`` and ``orch config``: lists, creates and removes secrets and configs.
+
+Both groups share these handlers. They work alike, except that a secret's data cannot be read back.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataOb
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    """Lists secrets or configs by name, without earlier contents."""
+    """Lists the secrets or configs sorted by name, except those that a deploy has superseded or pruned."""
     filters = read_filters(arguments)
     async with connect(arguments) as cluster:
         items = await _objects(cluster, arguments).list(*take_for_manager(filters, "stack"), brief=True)
@@ -80,7 +83,7 @@ async def _run_create(arguments: argparse.Namespace) -> int:
 
 
 def read_data(path: str, limit: int) -> bytes:
-    """Reads a file, or standard input for ``-``.
+    """Reads the data of a new secret or config from a file, or from standard input for ``-``.
 
     Raises:
         CliError: the data is unreadable or larger than ``limit`` bytes.

@@ -83,7 +83,7 @@ def _configure_scale(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_scales(texts: list[str]) -> dict[str, int]:
-    """Parses ``SERVICE=REPLICAS`` arguments.
+    """Parses ``SERVICE=REPLICAS`` arguments into a dict of replica counts by service.
 
     Raises:
         UsageError: an argument is malformed, or the count is too large.
@@ -139,7 +139,10 @@ def _restart_text(service: Service) -> str:
 
 
 async def change_services(arguments: argparse.Namespace, *, rollback: bool) -> int:
-    """Rolls services back or restarts their tasks, as a rolling update."""
+    """Runs ``orch service rollback`` if `rollback` is set, or else ``orch service restart``.
+
+    Each named service gets a rolling update. The command waits for the updates and returns the exit status.
+    """
     waiter = Waiter(arguments)
     services: list[Service] = []
     async with connect(arguments, waiter.on_notice) as cluster:

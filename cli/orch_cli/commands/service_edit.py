@@ -1,4 +1,4 @@
-"""``orch service create`` and ``orch service update``."""
+"""``orch service create|update``: builds a service's spec from command-line flags and applies it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,11 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
 def spec_from(
     arguments: argparse.Namespace, current: ServiceSpec | None = None, networks: Sequence[Network] = ()
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns the spec that the options and ``ORCH_MONITOR`` describe, and warnings."""
+    """Builds a service spec from the flags of ``orch service create|update``, and returns (spec, warnings).
+
+    For an update, the flags are applied to `current`, the existing spec. ``ORCH_MONITOR`` provides the default for how
+    long a rollout monitors new tasks.
+    """
     spec, warnings = build_spec(arguments, current, networks)
     set_default_monitor([spec], os.environ.get("ORCH_MONITOR", ""))
     return spec, warnings

@@ -1,4 +1,4 @@
-"""``orch status`` and ``orch explain``: what needs attention, and why."""
+"""``orch status`` and ``orch explain``: lists the cluster's problems, and explains an object's state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from orch_proto.control_pb2 import EventLevel
 from orch_support.clock import now_unix_ms
 from orch_support.text import counted
 
-#: The names of a monitoring plugin's exit statuses.
+#: The name of each exit status of ``orch status``, which follows the convention of monitoring plugins.
 _STATUSES: Final = ("ok", "warning", "critical", "unknown")
 _UNKNOWN: Final = 3
 _OUTPUT_LINES: Final = 5
@@ -70,12 +70,16 @@ async def _run_status(arguments: argparse.Namespace) -> int:
 
 
 async def _canary_tables(cluster: orch.Client, snapshot: orch.Snapshot, stack: str) -> dict[str, list[str]]:
-    """Returns the `canary_table` of each service that the user can promote, by its name."""
+    """Returns a table of canary statistics for each service whose canary is ready to be promoted.
+
+    The keys are service names, and the values are the lines from `canary_table`. A non-empty `stack` restricts the
+    result to that stack.
+    """
     tables = {}
     for service in snapshot.services.values():
         can_promote = awaits_promotion(service) and not promotion_refusal(service) and not service.rolls_with_pod
         if can_promote and stack in ("", snapshot.stack_name(service)):
-            # Only a leader knows the canary's requests.
+            # Only the leader has the canary's request statistics, so without a leader the table is empty.
             table = [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, service)
             tables[service.spec.annotations.name] = table
     return tables
@@ -115,13 +119,17 @@ async def _run_explain(arguments: argparse.Namespace) -> int:
 
 def _as_json(problem: orch.ClusterProblem) -> dict[str, object]:
     document = asdict(problem) | {"severity": _STATUSES[problem.severity]}
-    del document["repair"]  # it is for the web UI's button
-    del document["impact"]  # it is for selecting a stack's problems
+    del document["repair"]  # Internal: the web UI uses it for its repair button.
+    del document["impact"]  # Internal: used to select the problems that affect a stack.
     return document
 
 
 def print_problems(problems: Sequence[orch.ClusterProblem], own_command: str = "") -> None:
-    """Prints consequences under their cause, which ranks as high as the worst of them. Never offers `own_command`."""
+    """Prints the cluster's problems as a tree, with each problem indented under the problem that caused it.
+
+    Root causes are sorted by the worst severity in their tree. A problem's suggested command is omitted if it equals
+    `own_command`, which the user has just run.
+    """
     effects: dict[str, list[orch.ClusterProblem]] = {}
     for each in problems:
         effects.setdefault(each.caused_by, []).append(each)

@@ -1,4 +1,4 @@
-"""``orch team``: who may deploy which stacks, and what those may use."""
+"""``orch team``: manages teams, which own stacks, and their permissions and quotas."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _DEFAULT: Final = "default"
 
 
 class _ListOption(NamedTuple):
-    """An option that adds to a list of a team. The same option with ``-rm`` removes from it."""
+    """A repeatable option of ``orch team create|update`` that adds values to a list field of the team.
+
+    For example, ``--domain`` adds to the team's domains, and the matching ``--domain-rm`` removes from them.
+    """
 
     name: str
     field: str

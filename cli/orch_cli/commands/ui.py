@@ -1,4 +1,4 @@
-"""``orch ui``: opens the web UI with a one-time code."""
+"""``orch ui``: opens the web UI in a browser, and signs the user in with a one-time code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from orch_playground import web_ui
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 
-#: Opens a file in the browser, and removes it once the browser has had time to read it.
+#: A shell script that opens a file in the browser, and removes the file once the browser has had time to read it.
 _OPEN_AND_REMOVE: Final = '"$1" -I -m webbrowser "$2" & sleep 30; rm -f "$0"'
 
 
@@ -65,7 +65,7 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 def _serve(code: str, arguments: argparse.Namespace) -> None:
-    """Replaces this process with one that serves the web UI."""
+    """Prints the sign-in link, and then execs a server that serves the web UI on a local port."""
     if sys.platform == "win32":
         raise CliError("cannot serve the web UI on Windows", "", "let a manager serve it: see orchd --ui")
     try:
@@ -94,11 +94,14 @@ def _show(url: str, code: str, arguments: argparse.Namespace, machine: str) -> N
 
 
 def _open_browser(link: str) -> bool:
-    """Returns whether there is a browser. It gets the link in a private file, since any user can read arguments."""
+    """Opens the sign-in link in the user's browser, and returns False if that is not possible.
+
+    The link is passed in a private HTML file that redirects to it, because any user can read a process's arguments.
+    """
     has_display = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
     is_local_mac = sys.platform == "darwin" and "SSH_CONNECTION" not in os.environ
     if has_display or is_local_mac:
-        # Sandboxed browsers can read neither /tmp nor hidden files.
+        # The file goes in the home directory, because sandboxed browsers can read neither /tmp nor hidden files.
         with (
             suppress(OSError),
             tempfile.NamedTemporaryFile("w", dir=Path.home(), prefix="orch-ui-", suffix=".html", delete=False) as file,
@@ -117,7 +120,10 @@ def _is_loopback(url: str) -> bool:
 
 
 def _this_machine() -> str:
-    """Returns the destination for ssh, as this user has reached the machine."""
+    """Returns this machine's ``USER@HOST``, for the ssh tunnel command that ``orch ui`` suggests.
+
+    In an ssh session, the host is the address that the user connected to.
+    """
     connection = os.environ.get("SSH_CONNECTION", "").split()  # the client's address and port, then the server's
     host = connection[2] if len(connection) > 2 else socket.gethostname()
     with suppress(KeyError, OSError):

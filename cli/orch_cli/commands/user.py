@@ -66,10 +66,10 @@ def _configure_certificate(parser: argparse.ArgumentParser, *, is_new: bool) -> 
 
 
 def _role_and_team(users: Sequence[User], arguments: argparse.Namespace, *, is_new: bool) -> tuple[str, str]:
-    """Returns the role and the team for the new certificate.
+    """Returns the (role, team) for a user's new certificate, from the options and the existing user.
 
     Raises:
-        CliError: the user to create exists, or the user to renew does not.
+        CliError: the user to create already exists, or the user to renew does not exist.
     """
     name = arguments.name
     user = next((each for each in users if each.name == name), None)
@@ -93,7 +93,7 @@ async def _run_issue(arguments: argparse.Namespace, *, is_new: bool) -> int:
     except ValueError as error:
         raise UsageError(f"invalid lifetime {arguments.lifetime!r}", str(error), "use 30d or 12h") from error
     name = re.sub(r"[^\w.-]", "-", arguments.name, flags=re.ASCII)
-    unsigned = Context(name, ())  # refuses an unusable name before anything changes
+    unsigned = Context(name, ())  # Create the context now, so that an invalid name is refused before anything changes.
     path = arguments.output or f"{name}.orch-context"
     key = new_key()
     async with connect(arguments) as cluster:
@@ -105,7 +105,7 @@ async def _run_issue(arguments: argparse.Namespace, *, is_new: bool) -> int:
             raise CliError(
                 "cannot create the context", "no manager advertises an address", "specify one with --endpoint HOST"
             )
-        # This comes last because it may revoke earlier certificates.
+        # Issue the certificate after all checks, because that may revoke the user's earlier certificates.
         issued = await cluster.cluster.issue_user_certificate(
             new_request(key),
             arguments.name,

@@ -1,4 +1,4 @@
-"""``orch version``."""
+"""``orch version``: prints the versions of the client and the daemon."""
 
 from __future__ import annotations
 

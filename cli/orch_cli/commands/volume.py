@@ -28,7 +28,7 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 def _shows_sizes(arguments: argparse.Namespace) -> bool:
-    """Returns whether the output needs the sizes, which take long to measure."""
+    """Returns whether the output of ``orch volume ls`` includes volume sizes, which are slow to measure."""
     if arguments.quiet:
         return False
     is_template = "{{" in arguments.format
@@ -114,7 +114,7 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-a", "--all", action="store_true", help="also remove named volumes that no service mounts")
     add_prune_filter_option(parser, VOLUME_PRUNE_FILTERS)
     add_yes_option(parser, "--all deletes named volumes")
-    # Accepted for the habit of `docker volume prune -f`. It does not answer the question of --all.
+    # Accepted because users are used to `docker volume prune -f`. It does not skip the confirmation of --all.
     parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
     add_node_filter(parser)
 

@@ -39,7 +39,8 @@ async def _run_export(arguments: argparse.Namespace) -> int:
             chunks = cluster.volumes.export(arguments.name, source=arguments.source, replaces=earlier, on_progress=show)
             async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
-                    file.write(chunk)  # nothing else runs meanwhile, and a thread would only add its delay
+                    # A blocking write is fine: nothing else runs meanwhile, and a thread would only add latency.
+                    file.write(chunk)
     return EXIT_OK
 
 

@@ -1,1 +1,1 @@
-"""Interaction with a running task: streams, terminals, detach keys and file copies."""
+"""Support for the commands that work with containers: streams, detach keys, archives and run options."""

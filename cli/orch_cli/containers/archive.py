@@ -15,14 +15,15 @@ from typing import BinaryIO
 
 from orch_cli.errors import CliError, path_errors
 
-#: tarfile copies its whole stream buffer on every read and write, so a larger one is slower.
+#: The buffer size for tar streams. A larger one is slower, because tarfile copies its whole buffer on every read and
+#: write.
 COPY_BYTES = 128 * 1024
 _SEARCH = getattr(os, "O_PATH", os.O_RDONLY)  # O_PATH needs no read permission, but only Linux has it
 _ATTRIBUTE = "SCHILY.xattr."  # prefix of the PAX headers for extended attributes
 
 
 class UnsafeArchiveError(CliError):
-    """Raised when a node's archive would write something other than the requested files."""
+    """Raised when the archive that a node sends for ``orch cp`` would write files that were not requested."""
 
     def __init__(self, why: str) -> None:
         advice = (
@@ -72,7 +73,10 @@ def pack(path: str, name: str, target: BinaryIO, *, follow_link: bool) -> list[s
 
 
 def _attributes(path: str) -> dict[str, str]:
-    """Returns a file's extended attributes as PAX headers. The receiver decides which to keep."""
+    """Returns a file's extended attributes as PAX headers for a tar archive.
+
+    All attributes are included, and the side that extracts the archive decides which to keep.
+    """
     with suppress(OSError):
         names = os.listxattr(path) if sys.platform == "linux" else []
         return {_ATTRIBUTE + name: os.getxattr(path, name).decode(errors="surrogateescape") for name in names}
@@ -80,13 +84,16 @@ def _attributes(path: str) -> dict[str, str]:
 
 
 class _EndChecker(io.RawIOBase):
-    """Passes an archive on to `tarfile`, which takes a damaged or missing header for the end of the archive."""
+    """A wrapper around a tar stream that detects whether the archive is truncated or damaged.
+
+    It is needed because `tarfile` silently treats a damaged or missing header as the end of the archive.
+    """
 
     def __init__(self, source: BinaryIO) -> None:
         super().__init__()
         self._source = source
         self._offset = 0
-        #: The offset after the last byte that is not zero.
+        #: The offset just after the last non-zero byte that has been read.
         self._data_end = 0
 
     def read(self, size: int = -1, /) -> bytes:
@@ -97,7 +104,11 @@ class _EndChecker(io.RawIOBase):
         return data
 
     def require_end_at(self, offset: int) -> None:
-        """Raises `tarfile.ReadError` unless the end marker is at `offset`, and only zeros follow."""
+        """Reads the rest of the stream, and checks that the tar archive really ends at `offset`.
+
+        Raises:
+            tarfile.ReadError: the end-of-archive marker is not at `offset`, or something other than zeros follows.
+        """
         while self._data_end <= offset and self.read(COPY_BYTES):
             pass
         if self._data_end > offset:
@@ -107,10 +118,10 @@ class _EndChecker(io.RawIOBase):
 
 
 class Unpacker:
-    """An extractor for the untrusted archive of one file or directory, as sent by a node.
+    """Safely extracts the tar archive of one file or directory that a node sends for ``orch cp``.
 
-    Only the user's destination is resolved as a path. Everything below it is opened one component at a time without
-    following symbolic links, and existing files there are replaced instead of written to.
+    The archive is untrusted, so only the user's destination is resolved as a path. Everything below it is opened one
+    component at a time without following symlinks, and existing files there are replaced instead of written to.
 
     Args:
         destination: the path as given on the command line.
@@ -124,19 +135,21 @@ class Unpacker:
         self._contents_only = contents_only
         self._keep_owners = keep_owners
         self._root = name
-        #: The trusted local directory.
+        #: The trusted local directory below which all entries are extracted.
         self._anchor = Path()
-        #: The first entry's name within it ("." for the directory itself).
+        #: The local name of the archive's first entry within `_anchor`, or "." for that directory itself.
         self._base = "."
-        #: The destination itself is an existing file. It may be a mount point or a device, so it keeps its inode.
+        #: Whether the destination is an existing file. It is overwritten in place, because it may be a mount point or a
+        #: device.
         self._in_place = False
         self._new_directories: list[tuple[list[str], tarfile.TarInfo]] = []
 
     def unpack(self, source: BinaryIO) -> None:
-        """Reads the tar to its end.
+        """Extracts the whole tar stream to the destination.
 
         Raises:
-            CliError: the tar is malformed or unsafe, or an entry cannot be written. Earlier entries stay.
+            CliError: the archive is malformed or unsafe, or an entry cannot be written. Entries that were already
+                extracted stay.
         """
         checker = _EndChecker(source)
         try:
@@ -149,7 +162,8 @@ class Unpacker:
     def _extract(self, tar: tarfile.TarFile) -> None:
         with ExitStack() as opened:
             parent_parts = None
-            parent = -1  # stays open while the entries are in the same directory
+            # The descriptor of the entry's directory, which is reused while entries are in the same directory.
+            parent = -1
             for number, info in enumerate(tar):
                 if number == 0:
                     self._resolve_destination(info)
@@ -160,14 +174,18 @@ class Unpacker:
                         parent_parts = parts[:-1]
                         parent = opened.enter_context(self._directory(parts[:-1]))
                     self._place(info, tar, parent, parts)
-        # Directories come last: a read-only one would refuse its entries, and each entry changes its time.
+        # Set the modes and times of directories last, because a read-only directory would refuse its entries, and each
+        # new entry changes the modification time.
         for parts, info in reversed(self._new_directories):
             with _translate_errors(self._anchor, parts), self._directory(parts, os.O_RDONLY) as directory:
                 os.chmod(directory, info.mode & 0o777)
                 os.utime(directory, (info.mtime, info.mtime))
 
     def _resolve_destination(self, first: tarfile.TarInfo) -> None:
-        """Applies Docker's rules: copy into an existing directory, over an existing file, or else to a new name."""
+        """Decides where to extract the archive, and checks that its first entry is the requested one.
+
+        As in ``docker cp``, the copy goes into an existing directory, over an existing file, or else to a new name.
+        """
         path = Path(self._destination)
         self._root = self._root or first.name
         contents_only = self._contents_only or self._root == "."
@@ -192,7 +210,11 @@ class Unpacker:
             raise CliError(f"cannot copy to {path}", f"there is no directory {path.parent}", "create it first")
 
     def _parts(self, name: str) -> list[str]:
-        """Returns the local path components of an entry below the first one."""
+        """Validates the name of an archive entry, and returns the components of its local path.
+
+        The path is relative to `_anchor`. Raises `UnsafeArchiveError` unless the entry is inside the archive's first
+        entry, which prevents path traversal.
+        """
         root, *below = name.split("/")
         leads_down = bool(below) and all(part not in ("", ".", "..") for part in below)
         if root != self._root or not leads_down:
@@ -265,13 +287,17 @@ class Unpacker:
             os.utime(descriptor, (info.mtime, info.mtime))
 
     def _set_attributes(self, descriptor: int, info: tarfile.TarInfo) -> None:
-        """Sets extended attributes. Those that grant privileges are set only if ownership is preserved."""
+        """Sets the extended attributes from a tar entry on the extracted file or directory.
+
+        ``user.*`` attributes are always set. File capabilities and ACLs grant privileges, so they are set only if
+        ownership is preserved.
+        """
         allowed = ("user.", "security.capability", "system.posix_acl_") if self._keep_owners else ("user.",)
         for header, value in info.pax_headers.items():
             name = header.removeprefix(_ATTRIBUTE)
             is_allowed = header.startswith(_ATTRIBUTE) and name.startswith(allowed)
             if is_allowed and sys.platform == "linux":
-                # Not every file system supports them, and that should not fail the copy.
+                # Not every file system supports extended attributes, and that should not fail the copy.
                 with suppress(OSError):
                     os.setxattr(descriptor, name, value.encode(errors="surrogateescape"))
 

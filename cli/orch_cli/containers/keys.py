@@ -1,4 +1,4 @@
-"""The option for the keys that end a session but leave its process running."""
+"""The ``--detach-keys`` option: the key sequence that ends a session but leaves its process running."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ def add_detach_keys(parser: argparse.ArgumentParser) -> None:
 
 
 def detach_keys_of(arguments: argparse.Namespace) -> DetachKeys:
-    """Returns a detector for the keys of ``--detach-keys``. Raises `UsageError` if one is unknown."""
+    """Returns an object that detects the ``--detach-keys`` sequence in the user's input.
+
+    Raises:
+        UsageError: the option names an unknown key.
+    """
     try:
         return DetachKeys(parse_keys(arguments.detach_keys))
     except ValueError as error:

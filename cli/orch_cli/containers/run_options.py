@@ -1,4 +1,7 @@
-"""The options of ``orch run``. They map to Docker's container creation request, to match ``docker run``."""
+"""The options of ``orch run``.
+
+They are converted to the body of Docker's container creation request, so that they behave as in ``docker run``.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,10 @@ from orch_support.units import parse_nano_cpus, parse_size_bytes
 
 class _RunOption(NamedTuple):
     flags: str
-    #: The field of the request, with ``HostConfig.`` abbreviated to a dot.
+    #: The field of Docker's container creation request that the option sets. A leading dot stands for ``HostConfig.``.
     field: str
-    #: Empty for a switch. Ends with ``...`` if the option can be repeated.
+    #: The placeholder for the value in the help. It is empty for a switch, and ends with ``...`` if the option can be
+    #: repeated.
     metavar: str
     help: str
     convert: Callable[[Any], object] = lambda value: value
@@ -43,7 +47,7 @@ def _binds(entries: list[str]) -> list[str]:
 def _port_bindings(entries: list[str]) -> dict[str, list[dict[str, str]]]:
     bindings: dict[str, list[dict[str, str]]] = {}
     for ports in map(parse_ports, entries):
-        # In 8000-8010:80, the range is one binding, which takes any of these ports.
+        # In 8000-8010:80, the range is a single binding, which uses any one of the host ports.
         is_range = len(ports) > 1 and ports[0].target == ports[-1].target
         targets = ports[:1] if is_range else ports
         for port in targets:
@@ -133,7 +137,7 @@ _OPTIONS: Final = tuple(option for options in _SECTIONS.values() for option in o
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the arguments that `create_request` reads."""
+    """Adds the options and arguments of ``orch run`` that describe the container, for `create_request`."""
     parser.usage = "%(prog)s [OPTIONS] IMAGE [COMMAND ...]"
     sections = {heading: parser.add_argument_group(heading) for heading in _SECTIONS}
     parser.add_argument("-d", "--detach", action="store_true", help="run in the background and print the ID")
@@ -166,7 +170,7 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
 
 
 def create_request(arguments: argparse.Namespace) -> dict[str, object]:
-    """Returns the body of Docker's ``POST /containers/create``.
+    """Converts the arguments of ``orch run`` into the body of Docker's ``POST /containers/create``.
 
     Raises:
         UsageError: an option has an invalid value.
@@ -197,7 +201,8 @@ def create_request(arguments: argparse.Namespace) -> dict[str, object]:
 def _image_and_command(arguments: argparse.Namespace) -> tuple[str, list[str]]:
     image, command = arguments.image, arguments.command
     if arguments.like:
-        # The service provides the image later, so the word in its place is the start of the command.
+        # With --like, the service's image later replaces this placeholder, so the word that was parsed as IMAGE starts
+        # the command.
         return "replaced", ([image, *command] if image else command)
     if image is None:
         raise UsageError("`orch run` needs an image", "", "name one, or use a service's with --like SERVICE")
@@ -205,7 +210,10 @@ def _image_and_command(arguments: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def _environment(arguments: argparse.Namespace) -> list[str]:
-    """Returns ``NAME=VALUE`` entries. The last one for a name wins, and ``--env`` comes after the files."""
+    """Returns the container's environment as ``NAME=VALUE`` entries, from ``--env-file`` and ``--env``.
+
+    If a name is set more than once, the last value wins, and ``--env`` overrides the files.
+    """
     groups = _parsed("--env-file", arguments.env_file, values.env_file)
     groups += _parsed("--env", arguments.env, values.variable)
     by_name = {entry.partition("=")[0]: entry for group in groups for entry in group}
@@ -213,7 +221,10 @@ def _environment(arguments: argparse.Namespace) -> list[str]:
 
 
 def add_secrets(arguments: argparse.Namespace, container: ContainerSpec) -> None:
-    """Adds those of ``--secret``. In Docker's API, only services have secrets."""
+    """Adds the secrets from the ``--secret`` options of ``orch run`` to the container's spec.
+
+    They cannot go through `create_request`, because in Docker's API only services have secrets.
+    """
     secrets = _parsed("--secret", add_variables(container, arguments.secret), partial(values.file_reference, "Secret"))
     service = {"Name": "run", "TaskTemplate": {"ContainerSpec": {"Image": container.image, "Secrets": secrets}}}
     container.secrets.extend(read_service_spec(Document(service))[0].task.container.secrets)

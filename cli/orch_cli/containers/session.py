@@ -13,11 +13,13 @@ from orch_support.detach_keys import DetachKeys
 
 
 async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: bool = False) -> int | None:
-    """Connects a process to the user's streams, in raw mode if both sides have a terminal, except on Windows.
+    """Forwards the user's standard streams to and from a remote process, until it exits or is detached.
+
+    If both sides have a terminal, the local terminal is put in raw mode, except on Windows.
 
     Args:
         process: the remote process.
-        keys: detach from a process that has a terminal.
+        keys: the key sequence that detaches, which applies only if the process has a terminal.
         detach_at_end: at the end of input, detach instead of closing the input of the process.
 
     Returns:

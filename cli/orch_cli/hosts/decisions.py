@@ -1,4 +1,7 @@
-"""Decides whether a host may be added, and in which order nodes are upgraded. Nothing here does I/O."""
+"""The rules of ``orch node add|upgrade``: whether a host may be added, and the order of an upgrade.
+
+These are pure functions. `orch_cli.commands.node_hosts` does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_support.text import natural_key
 
-#: Where a node's ssh server is. Only administrators can set a node's labels.
+#: The node label that records the node's ssh destination. It can be trusted, because only administrators can set a
+#: node's labels.
 SSH_LABEL: Final = "orch.ssh"
 _OLDEST_RELEASES: Final = {"debian": "12", "ubuntu": "22.04"}
 _INSTALLATION_BYTES: Final = 10**9
@@ -23,19 +27,22 @@ _CLOCK_OFFSET_S: Final = 60
 
 
 class Refusal(NamedTuple):
-    """Why something must not be done, and what the user can do about it."""
+    """A reason not to add or upgrade a node, with advice on what the user can do about it."""
 
     why: str
     advice: str
 
 
 def is_manager(node: Node) -> bool:
-    """Returns whether a node is a manager now, whichever role it is to have."""
+    """Returns whether a node currently is a manager, regardless of a pending promotion or demotion."""
     return node.role == NODE_ROLE_MANAGER
 
 
 def trouble(node: Node, info: ClusterInfoResponse) -> str:
-    """Returns why the cluster cannot rely on a node, or an empty string."""
+    """Returns why a node is unhealthy, or an empty string if it is healthy.
+
+    A node is unhealthy if it is not ready, or if it is a manager that is unreachable, locked or still catching up.
+    """
     status = node_status(node)
     if status != "ready":
         return ": ".join(filter(None, (f"it is {status}", node_problems(node) or node.status.message)))
@@ -47,13 +54,16 @@ def trouble(node: Node, info: ClusterInfoResponse) -> str:
 
 
 def restarting_managers(nodes: Sequence[Node], info: ClusterInfoResponse) -> list[Node]:
-    """Returns the ready nodes whose manager is missing, but may return without an upgrade."""
+    """Returns the ready nodes whose manager process is unavailable, and may only be restarting.
+
+    This excludes the managers that have stopped because of a newer schema, which cannot return until they are upgraded.
+    """
     stopped = stopped_managers(nodes, info)
     return [node for node in nodes if node_status(node) == "ready" and trouble(node, info) and node not in stopped]
 
 
 def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
-    """Yields the reasons not to run the installer of a version on a host."""
+    """Yields the reasons why a version of orch cannot be installed on a host, such as an unsupported OS."""
     if is_newer(facts.installed, version):
         yield Refusal(f"it has orch {facts.installed}, which is newer than {version}", "use that version of orch")
     if not _is_supported(facts) and not facts.installed:
@@ -74,7 +84,11 @@ def _is_supported(facts: HostFacts) -> bool:
 
 
 def _membership_refusals(facts: HostFacts, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:
-    """Yields why a host that is in a cluster already is not a node of this one."""
+    """Yields why a host that already belongs to a cluster cannot be accepted as a node of this cluster.
+
+    The host may be in another cluster, may have been removed from this one, or may have the identity of a node with
+    another name.
+    """
     names = {node.id: node.description.hostname for node in nodes}
     name = names.get(facts.daemon.node_id)
     if facts.daemon.cluster_id != cluster_id:
@@ -82,7 +96,7 @@ def _membership_refusals(facts: HostFacts, cluster_id: str, nodes: Sequence[Node
     elif name is None:
         yield Refusal("it was removed from this cluster", "run `orch cluster leave --force` there")
     elif name.casefold() != facts.hostname.casefold():
-        # Leaving the cluster on a clone would act on the original.
+        # If the host is a clone, `orch cluster leave` there would act on the original node.
         advice = (
             "if it is a clone, run `/opt/orch/uninstall.sh --force` there and delete /var/lib/orch; "
             f"if you renamed it, run: orch node update --hostname {facts.hostname} {name}"
@@ -91,7 +105,10 @@ def _membership_refusals(facts: HostFacts, cluster_id: str, nodes: Sequence[Node
 
 
 def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:
-    """Yields the reasons not to add a host. There are none for a node of this cluster."""
+    """Yields the reasons why a host cannot be added to the cluster.
+
+    A host that already is a node of this cluster has no such reasons.
+    """
     daemon = facts.daemon
     if daemon.cluster_id:
         yield from _membership_refusals(facts, cluster_id, nodes)
@@ -120,23 +137,28 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
 
 
 def may_record_destination(node: Node, *, adds_managers: bool) -> bool:
-    """Returns whether `orch node add` may set this node's ssh destination at all.
+    """Returns whether ``orch node add`` may store an ssh destination in this node's label.
 
-    An upgrade sends the unlock key to managers, so a worker must not be able to pose as one.
+    An existing label is never overwritten, and a manager is labelled only while managers are being added. An upgrade
+    sends the unlock key to the managers' destinations, so a worker must not be able to impersonate a manager.
     """
     return SSH_LABEL not in node.spec.annotations.labels and (adds_managers or not is_manager(node))
 
 
 def names_node(host: str, node: Node) -> bool:
-    """Returns whether the host that an administrator typed is this node's name or address.
+    """Returns whether the ssh host that an administrator typed matches a node's host name or address.
 
-    A host that has not just joined needs this proof, because it could claim to be any node.
+    A host that was already in the cluster must pass this check before its ssh destination is recorded, because it could
+    claim to be any node.
     """
     return host.casefold() in (node.description.hostname.casefold(), node.status.address)
 
 
 def ssh_destinations(nodes: Sequence[Node], given: Mapping[str, str]) -> dict[str, str]:
-    """Returns where to log in, by node ID. A node's name and addresses are never used, because it chooses them.
+    """Returns the ssh destination of each node for an upgrade, by node ID.
+
+    A destination comes from `given`, which is also keyed by node ID, or else from the node's label. A node's name and
+    addresses are never used, because a compromised node could choose them.
 
     Raises:
         CliError: a node has neither a given destination nor the label.
@@ -151,10 +173,12 @@ def ssh_destinations(nodes: Sequence[Node], given: Mapping[str, str]) -> dict[st
 
 
 def upgrade_order(nodes: Sequence[Node], info: ClusterInfoResponse, version: str, own_id: str = "") -> list[Node]:
-    """Returns the healthy nodes that need a version: the other managers, the leader, and then the workers.
+    """Returns the healthy nodes that need an upgrade to `version`, in the order in which to upgrade them.
 
-    This machine's node goes first in its role, because its daemon may be older than the files that it starts from.
-    Managers that cannot read the new schema go before all others, because that restores fault tolerance.
+    The order is the followers, the leader, and then the workers, with two exceptions. Managers that have stopped
+    because they cannot read the new schema come before all others, because upgrading them restores fault tolerance.
+    This machine's node (`own_id`) comes first among the nodes of its role, because its running daemon may be older than
+    the installed files that it starts processes from.
     """
     stopped = stopped_managers(nodes, info)
 
@@ -173,7 +197,10 @@ def upgrade_order(nodes: Sequence[Node], info: ClusterInfoResponse, version: str
 def upgrade_refusals(
     nodes: Sequence[Node], info: ClusterInfoResponse, version: str, *, skip_down: bool, force: bool
 ) -> Iterator[Refusal]:
-    """Yields the reasons not to upgrade the next node now."""
+    """Yields the reasons why it is not safe to upgrade the next node of the cluster now.
+
+    `skip_down` tolerates unhealthy nodes, and `force` tolerates losing the quorum while a manager restarts.
+    """
     connected = (node for node in nodes if node.description.engine.version)
     if too_old := [node for node in connected if is_newer(PREVIOUS_RELEASE, node.description.engine.version)]:
         why = f"these nodes are older than {PREVIOUS_RELEASE}: {with_versions(too_old)}"
@@ -193,7 +220,7 @@ def upgrade_refusals(
             yield Refusal(f"{name} is not ready: {reason}", "repair or remove it, or leave it out with --skip-down")
     order = upgrade_order(nodes, info, version)
     restarts_manager = bool(order) and is_manager(order[0]) and order[0] not in stopped
-    # The only manager cannot be upgraded in any other way.
+    # A cluster with a single manager cannot be upgraded without an interruption, so it needs no --force.
     has_several_managers = sum(map(is_manager, nodes)) > 1
     interrupts_quorum = restarts_manager and has_several_managers and not info.tolerates
     if interrupts_quorum and not force:
@@ -202,7 +229,11 @@ def upgrade_refusals(
 
 
 def restart_refusals(before: Node, after: Node) -> Iterator[Refusal]:
-    """Yields a reason to stop if a node counted as down during its upgrade, because the next may be as slow."""
+    """Yields a reason to stop the cluster's upgrade if a node was marked down while it restarted.
+
+    `before` and `after` are the node before and after its upgrade. The next node may restart just as slowly, and have
+    its tasks replaced too.
+    """
     if after.status.since_unix_ms != before.status.since_unix_ms:
         why = f"{after.description.hostname} was down during its restart, so its tasks may have been replaced"
         yield Refusal(why, "allow more time with `orch cluster update --dispatcher-heartbeat 30s`, then repeat")

@@ -1,4 +1,4 @@
-"""What a host reports about itself before anything on it changes."""
+"""Collects facts about a host, such as its OS and kernel features, before orch is installed or upgraded."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_rpc.addresses import parse_address
 
 SYSTEM_HOST: Final = "unix:///run/orch/manager.sock"
-#: The installed command, whichever context root has selected.
+#: The command line that runs a host's installed ``orch`` against its local socket, regardless of root's current
+#: context.
 ORCH: Final = f"/opt/orch/venv/bin/orch --host {SYSTEM_HOST}"
-#: Prints KEY=VALUE lines. A module counts as present if it is in the kernel, can be loaded, or nothing can be told.
+#: A shell script that prints a host's facts as KEY=VALUE lines. A kernel module counts as present if it is built in, if
+#: it can be loaded, or if there is no way to tell.
 _SCRIPT: Final = f"""\
 [ ! -r /etc/os-release ] || . /etc/os-release
 echo "distribution=$ID"; echo "release=$VERSION_ID"; echo "like=$ID_LIKE"
@@ -42,32 +44,38 @@ connects() {{ timeout 5 bash -c ': <"/dev/tcp/$0/$1"' "$@" 2>/dev/null; }}
 
 @dataclass(frozen=True, slots=True)
 class HostFacts:
-    """A host's own report. A compromised host can claim anything."""
+    """What a host reports about its system and its installation of orch, before it is added or upgraded.
+
+    The facts are untrusted, because a compromised host can claim anything.
+    """
 
     hostname: str
-    #: ``ID``, ``VERSION_ID`` and ``ID_LIKE`` of os-release(5).
+    #: This field and the next two are ``ID``, ``VERSION_ID`` and ``ID_LIKE`` of os-release(5).
     distribution: str
     release: str
     like: tuple[str, ...] = ()
     has_systemd: bool = True
-    #: What orch needs and the kernel lacks.
+    #: The kernel features that orch needs and the host lacks, such as ``vxlan``.
     kernel_lacks: tuple[str, ...] = ()
-    #: In /opt. None if it is not known.
+    #: The free space in /opt, or None if it is not known.
     free_bytes: int | None = None
-    #: The least amount by which its clock differs from this machine's.
+    #: A lower bound on the clock skew between the host and this machine.
     clock_offset_s: float = 0.0
-    #: The first manager that it can connect to, if any.
+    #: The address of the first manager that the host can connect to, or empty if there is none.
     manager: str = ""
-    #: The version of orch on its disk, if any.
+    #: The version of orch that is installed on the host, or empty if there is none.
     installed: str = ""
-    #: Whether its disk has the state of a cluster's node.
+    #: Whether the host's state directory shows that it has joined a cluster.
     has_membership: bool = False
-    #: The answer of its daemon. It has no version if none is running.
+    #: What the host's orchd reports about itself. It is empty, without a version, if orchd is not running.
     daemon: NodeInfoResponse = field(default_factory=NodeInfoResponse)
 
 
 async def read_facts(shell: RootShell, managers: Sequence[str] = ()) -> HostFacts:
-    """Examines a host, and tries to connect from there to the managers at these addresses."""
+    """Runs a script on a host to collect its `HostFacts`.
+
+    The script also tests whether the host can connect to the manager addresses in `managers`.
+    """
     probes = [
         f"connects {shlex.quote(each.host)} {each.port} && connects {shlex.quote(each.host)} {each.for_joining.port} "
         f"&& echo manager={index} && exit"

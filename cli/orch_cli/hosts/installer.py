@@ -1,8 +1,8 @@
 """Packs the running code into a source tree that ``deploy/install.sh`` installs on a host.
 
-The wheel also holds this file as ``orch_installer/__main__.py``, so that ``python3 WHEEL/orch_installer`` sets up a
-host. Nothing is installed at that point, so this file imports only the standard library, and only what the
-Python 3.10 of Ubuntu 22.04 has.
+The wheel also contains this file as ``orch_installer/__main__.py``, so that ``python3 WHEEL/orch_installer`` sets up a
+host. Nothing is installed at that point, so this file may import only the standard library of Python 3.10, which is the
+Python of Ubuntu 22.04.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ def installer_archive() -> bytes:
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=6) as archive:
         for name, content in source_files():
             entry = tarfile.TarInfo(name)
-            # Windows and zip files do not keep modes. A wheel cannot be built from files older than 1980.
+            # The mode and time are fixed, because Windows and zip files do not preserve modes, and a wheel cannot be
+            # built from files older than 1980.
             entry.size = len(content)
             entry.mode = 0o755 if name.endswith(".sh") else 0o644
             entry.mtime = 10**9
@@ -47,8 +48,8 @@ def installer_archive() -> bytes:
 
 
 def source_files() -> Iterator[tuple[str, bytes]]:
-    """Yields the path in a checkout and the content of each file that an installation needs."""
-    # The wheel file, site-packages, or cli/ in a checkout.
+    """Yields (path relative to the checkout's root, content) for each file that an installation needs."""
+    # Find what contains the running code: the wheel file, site-packages, or cli/ in a checkout.
     home = next(path for path in Path(__file__).resolve().parents if path.is_file() or (path / "orch_cli").is_dir())
     site: Traversable = zipfile.Path(home) if home.is_file() else home
     from_wheel = (site / WHEEL_DIRECTORY).is_dir()

@@ -1,6 +1,7 @@
-"""A root shell on a host, through one login with the system's ``ssh`` (decision 93).
+"""Runs scripts as root on a host, over a single login with the system's ``ssh`` (decision 93).
 
-The login shell only starts ``sh``. Scripts and their data follow on standard input, so they appear in no command line.
+The login shell only starts ``sh``. Scripts and their data are sent on its standard input, so they never appear in a
+command line.
 """
 
 from __future__ import annotations
@@ -27,17 +28,19 @@ from orch_rpc.ssh_addresses import SSH_SCHEME, parse_ssh_url
 
 _TIME_LIMITS: Final = ("-oConnectTimeout=30", "-oServerAliveInterval=15", "-oServerAliveCountMax=8")
 _PATIENCE_S: Final = 1.0
-#: Enough for an installation over a slow link.
+#: The timeout for one script. It is long enough for an installation over a slow link.
 _ANSWER_TIMEOUT_S: Final = 1800
 _KEPT_LINES: Final = 50
 _SHOWN_LINES: Final = 8
-#: sudo's prompt is a marked line too, so the password is sent only when sudo asks for it.
+#: A script that replaces the shell with a root shell, using sudo if necessary. sudo's prompt also carries the marker,
+#: so the password is sent only when sudo asks for it.
 _BECOME_ROOT: Final = """\
 root='echo {mark} root; exec sh'; [ "$(id -u)" = 0 ] && exec sh -c "$root"; exec sudo -S -p '{mark} password
 ' sh -c "$root"
 """
-#: A script writes to a variable, so it runs to its end if the connection drops. The lock makes the next run wait.
-#: Without the final `exit`, dash would close the lock in the only process that holds it.
+#: The wrapper around each script. The output is captured in a variable, so the script runs to its end even if the
+#: connection drops, and a lock makes the next run wait for it. Without the final `exit`, dash would close the lock in
+#: the only process that holds it.
 _RUN: Final = """\
 output=$(exec 2>&1 </dev/null 9</root; flock 9 2>/dev/null; cd /; PATH=$PATH:/usr/sbin:/sbin
 (
@@ -47,7 +50,12 @@ output=$(exec 2>&1 </dev/null 9</root; flock 9 2>/dev/null; cd /; PATH=$PATH:/us
 
 
 def ssh_command(destination: str) -> list[str]:
-    """Returns the command that starts a shell on ``[ssh://][USER@]HOST[:PORT]``. It raises for any other text."""
+    """Returns the ``ssh`` command line that starts ``sh`` on ``[ssh://][USER@]HOST[:PORT]``.
+
+    Raises:
+        InvalidArgument: the destination is not a valid ssh address.
+        UsageError: the destination has a path.
+    """
     login, path = parse_ssh_url(SSH_SCHEME + destination.removeprefix(SSH_SCHEME))
     if path:
         raise UsageError(f"cannot log in to {destination}", "the address has a path", "use [USER@]HOST[:PORT]")
@@ -55,22 +63,27 @@ def ssh_command(destination: str) -> list[str]:
 
 
 def ssh_host(destination: str) -> str:
-    """Returns the ``HOST`` of a destination."""
+    """Returns the ``HOST`` part of an ssh destination such as ``USER@HOST:PORT``."""
     *_, host, _shell = ssh_command(destination)
     return host
 
 
 def piped(text: str, command: str) -> str:
-    """Returns a script that gives text to a command. ``printf`` is built into the shell, so no process shows it."""
+    """Returns a shell pipeline that passes `text` to the standard input of `command`.
+
+    It is safe for secrets: ``printf`` is a shell builtin, so the text does not appear in the process list.
+    """
     return f"printf '%s\\n' {shlex.quote(text)} | {command}"
 
 
 @asynccontextmanager
 async def root_shell(destination: str) -> AsyncIterator[RootShell]:
-    """Logs in and becomes root. Both steps may ask questions on the terminal, so log in to one host at a time.
+    """Logs in to a host with ssh, becomes root, and yields a `RootShell` for running scripts there.
+
+    ssh and sudo may prompt on the terminal, so log in to one host at a time.
 
     Args:
-        destination: as in `ssh_command`, or empty for this host.
+        destination: ``[USER@]HOST[:PORT]``, or empty for this host, which needs no ssh.
 
     Raises:
         CliError: the login or sudo failed.
@@ -91,9 +104,9 @@ async def root_shell(destination: str) -> AsyncIterator[RootShell]:
 
 
 def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
-    if not destination:  # Ctrl-C must not interrupt the installer while it replaces this program
+    if not destination:  # A new session keeps Ctrl-C from interrupting the installer while it replaces this program.
         return subprocess.Popen(["sh"], stdin=stream, stdout=stream, stderr=stream, start_new_session=True)
-    if sys.platform == "win32":  # a socket cannot be standard input there
+    if sys.platform == "win32":  # On Windows, a socket cannot be a process's standard input.
         raise CliError(
             f"cannot log in to {destination}", "this needs Linux or macOS", "use WSL, or run it on a manager"
         )
@@ -101,17 +114,22 @@ def _start(destination: str, stream: int) -> subprocess.Popen[bytes]:
     program = shutil.which(command[0])
     if program is None:
         raise CliError(f"cannot log in to {destination}", "there is no ssh on PATH", "install an OpenSSH client")
-    # With these options Popen never calls fork, whose handlers in gRPC sometimes abort the child.
+    # With these options, Popen never calls fork. gRPC's fork handlers sometimes abort the child.
     return subprocess.Popen(command, stdin=stream, stdout=stream, stderr=stream, executable=program, close_fds=False)
 
 
 def _as_sudo_caller() -> list[str]:
-    """Returns a prefix that runs a command as the user who typed ``sudo orch``, whose keys and agent ssh needs."""
+    """Returns a command prefix that drops from root back to the user who ran ``sudo orch``.
+
+    ssh runs with this prefix, because it needs that user's keys and agent. The prefix is empty if orch was not started
+    by sudo, or if ``setpriv`` is missing.
+    """
     program = os.environ.get("SUDO_COMMAND", "").partition(" ")[0]
     if os.path.basename(program) != "orch" or not shutil.which("setpriv"):
         return []
     entries = []
-    with suppress(OSError):  # sudo removes these variables from the command's environment, but not from its own
+    # sudo removes variables such as SSH_AUTH_SOCK from our environment, so read them from sudo's own.
+    with suppress(OSError):
         entries = os.fsdecode(Path(f"/proc/{os.getppid()}/environ").read_bytes()).split("\0")
     kept = [entry for entry in entries if entry.startswith(("SSH_AUTH_SOCK=", "KRB5CCNAME=", "PATH="))]
     user = [f"--reuid={os.environ['SUDO_UID']}", f"--regid={os.environ['SUDO_GID']}", "--init-groups"]
@@ -119,7 +137,7 @@ def _as_sudo_caller() -> list[str]:
 
 
 class RootShell:
-    """Runs scripts on a host, one at a time. Get one from `root_shell`."""
+    """A root shell on a host, which runs one script at a time. `root_shell` creates it."""
 
     def __init__(
         self, name: str, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -129,12 +147,16 @@ class RootShell:
         self._process = process
         self._reader = reader
         self._writer = writer
-        #: Starts the line that ends an answer. Banners and login scripts cannot contain it by chance.
+        #: A random marker for the line that ends a script's output. Banners and login scripts cannot contain it by
+        #: chance.
         self._mark = f"orch-{secrets.token_hex(8)}"
         self._lines: deque[str] = deque(maxlen=_KEPT_LINES)
 
     async def become_root(self) -> None:
-        """Waits for the login, and runs sudo unless the user is root."""
+        """Waits for the ssh login to finish, and then runs sudo unless the user is already root.
+
+        Prompts for sudo's password if necessary. Raises `CliError` if the login or sudo fails.
+        """
         what = f"cannot log in to {self.name}"
         if not await self._exchange(f"echo {self._mark} shell\n", what, is_login=True):
             advice = "check that ssh gives you a shell there; it needs a terminal to ask about a host key or a password"
@@ -147,7 +169,9 @@ class RootShell:
             raise CliError(what, self._last_output(), "log in as root, or as a user who may run any command with sudo")
 
     async def run(self, script: str, action: str) -> list[str]:
-        """Runs a POSIX shell script, and returns the last lines of its output and errors.
+        """Runs a POSIX shell script as root on the host, and returns the last lines of its stdout and stderr.
+
+        `action` says what the script does, such as "install orch".
 
         Raises:
             CliError: the script or the connection failed. The message starts with "cannot ACTION".
@@ -160,7 +184,11 @@ class RootShell:
         return list(self._lines)
 
     async def _exchange(self, text: str, what: str, *, is_login: bool = False) -> str:
-        """Sends text and returns the word on the next marked line, or an empty string if the shell has ended."""
+        """Sends text to the host's shell, and reads its output up to the next line with the marker.
+
+        Returns the word after the marker, such as an exit status, or an empty string if the shell has exited. The other
+        lines are kept in `_lines`.
+        """
         self._lines.clear()
         self._writer.write(text.encode())
         try:
@@ -178,7 +206,10 @@ class RootShell:
         return ""
 
     async def _next_line(self, *, is_login: bool) -> str | None:
-        """Returns None at the end. A ControlPersist process may keep the stream open after ssh has exited."""
+        """Reads the next line of the shell's output, or returns None once the shell has exited.
+
+        It also polls the process, because an ssh ControlPersist master may keep the stream open after ssh has exited.
+        """
         while True:
             try:
                 async with asyncio.timeout(_PATIENCE_S):
@@ -190,7 +221,8 @@ class RootShell:
             except TimeoutError:
                 if self._process.poll() is not None:
                     return None
-            if is_login:  # ssh may have asked for something, such as a touch of a security key
+            # Show the output so far: ssh may be waiting for the user, for example to touch a security key.
+            if is_login:
                 self._show_output()
 
     def _show_output(self) -> None:
@@ -202,7 +234,7 @@ class RootShell:
             advice = "run this command in a terminal, log in as root, or allow sudo without a password"
             raise CliError(f"cannot become root on {self.name}", "sudo needs a password", advice)
         self._show_output()
-        # asyncio's handler would only take effect after the prompt.
+        # Use the default SIGINT handler, because asyncio's would only act on Ctrl-C after the prompt.
         handler = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             with suppress(EOFError):

@@ -1,4 +1,4 @@
-"""The steps that adding and upgrading a node share."""
+"""The steps that ``orch node add`` and ``orch node upgrade`` share, such as installing and waiting."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
 from orch_support.interpreter import PYTHON_MODULE
 
-#: Not in /tmp, which may forbid programs. The name is fixed, so the next run removes what a power cut has left.
+#: Where the installer is unpacked on a host. /tmp is avoided because it may be mounted noexec. The name is fixed, so
+#: the next run removes what a power cut has left behind.
 _UNPACKED: Final = "/opt/orch-installer"
 _READY_TIMEOUT_S: Final = 300
 _SETTLE_TIMEOUT_S: Final = 60
@@ -30,12 +31,12 @@ _POLL_S: Final = 0.5
 
 
 def report(shell: RootShell, text: str) -> None:
-    """Prints a line of progress."""
+    """Prints a progress message, prefixed with the name of the host that it is about."""
     print(f"{shell.name}: {text}", flush=True)
 
 
 def refuse(what: str, refusals: Iterable[Refusal]) -> None:
-    """Raises one `CliError` for all the refusals, if there are any."""
+    """Raises a single `CliError` that combines the reasons and advice of all refusals, if there are any."""
     if found := list(refusals):
         advice = dict.fromkeys(each.advice for each in found)
         raise CliError(what, "; ".join(each.why for each in found), "; ".join(advice))
@@ -43,17 +44,22 @@ def refuse(what: str, refusals: Iterable[Refusal]) -> None:
 
 @cache
 def _archive() -> str:
-    """Returns the installer as text. It is read once, before an upgrade of this host can replace its files."""
+    """Returns the installer's archive, encoded as base64.
+
+    It is cached, because an upgrade of this host replaces the files that it is built from.
+    """
     return base64.b64encode(installer_archive()).decode()
 
 
 async def install(shell: RootShell, unlock_key: str = "") -> None:
-    """Installs the running version and restarts the daemon. With a key, it then unlocks the manager.
+    """Installs this client's version of orch on a host, and restarts the host's daemon.
 
-    Both are one script, so an interruption does not leave the manager locked.
+    If `unlock_key` is given, it then unlocks the host's manager. Both steps run in one script, so that an interruption
+    does not leave the manager locked.
     """
     report(shell, f"installing orch {VERSION}")
-    # Unlocking fails if the manager is not locked, or crashes while it starts. `wait_until_ready` has the last word.
+    # Unlocking fails if the manager is not locked, or crashes while it starts. That failure is ignored, because
+    # `wait_until_ready` checks the result.
     unlock = piped(unlock_key, f"{ORCH} cluster unlock")
     script = [
         f"set -e; rm -rf {_UNPACKED}; trap 'rm -rf {_UNPACKED}' EXIT; mkdir -p {_UNPACKED}",
@@ -67,17 +73,17 @@ async def install(shell: RootShell, unlock_key: str = "") -> None:
 async def wait_until_ready(
     cluster: orch.Client, shell: RootShell, node_id: str, *, version: str = "", steady_s: float = 0.0
 ) -> None:
-    """Waits until the cluster has a leader and can rely on a node.
+    """Waits until an added or upgraded node is healthy and the cluster has a leader.
 
     Args:
-        cluster: may be connected to the manager that has just restarted.
-        shell: on the node, to ask it why it is not ready.
-        node_id: the node.
-        version: what the node must report, if anything.
-        steady_s: for how many seconds all that must hold.
+        cluster: the client, which may be connected to the manager that has just restarted.
+        shell: a shell on the node, used after a timeout to ask its daemon what is wrong.
+        node_id: the node to wait for.
+        version: the version that the node must report, or empty for any.
+        steady_s: for how many seconds these conditions must be met without interruption.
 
     Raises:
-        CliError: the time limit has passed.
+        CliError: the node is not ready within the timeout.
     """
     last_unready_s = time.monotonic()
     deadline_s = last_unready_s + _READY_TIMEOUT_S
@@ -95,7 +101,10 @@ async def wait_until_ready(
 
 
 async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoResponse]:
-    """Returns the nodes and the cluster, after a limited wait for a manager that an interrupted run has restarted."""
+    """Returns (nodes, cluster info), after waiting a limited time for restarting managers to come back.
+
+    A manager may still be restarting if an earlier run of ``orch node upgrade`` was interrupted.
+    """
     deadline_s = time.monotonic() + _SETTLE_TIMEOUT_S
     noted = ""
     while True:
@@ -111,7 +120,7 @@ async def settled_view(cluster: orch.Client) -> tuple[list[Node], ClusterInfoRes
 
 
 async def check_schema_migration(cluster: orch.Client) -> None:
-    """Runs this version's schema migration on a backup of the cluster in memory, which changes nothing.
+    """Tests this version's schema migration on an in-memory backup, without changing the cluster.
 
     Raises:
         CliError: the schema migration fails, as it would on the leader.

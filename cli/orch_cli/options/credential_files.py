@@ -1,4 +1,7 @@
-"""Reads credentials from a file, or with ``-`` from standard input. No error quotes them."""
+"""Reads credentials from a file, or from standard input for ``-``.
+
+Error messages never quote the content, because it is secret.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +14,26 @@ from orch_compose.syntax.dotenv import EnvFileError, parse_env_file
 
 
 def read_variables(path: str) -> dict[str, str]:
-    """Returns the variables of an env file. Raises `UsageError` if it is not valid."""
+    """Reads an env file of credentials, and returns its variables by name.
+
+    A name without a value takes its value from the environment. An empty path gives no variables.
+
+    Raises:
+        UsageError: the file cannot be read or is not valid.
+    """
     try:
         variables = parse_env_file(read_text(path), os.environ)
-    except EnvFileError as error:  # its text quotes the line, which may be a secret
+    except EnvFileError as error:  # The original error quotes the line, which may be a secret.
         raise UsageError(f"cannot read {path}", f"line {error.line} is not valid", "write NAME='value'") from None
     return {name: os.environ.get(name, "") if value is None else value for name, value in variables.items()}
 
 
 def read_text(path: str) -> str:
-    """Returns a file's text, or none for an empty path. Raises `UsageError` if it cannot be read."""
+    """Returns the text of a file, of standard input for ``-``, or an empty string for an empty path.
+
+    Raises:
+        UsageError: the file cannot be read, or is not text.
+    """
     if not path:
         return ""
     try:

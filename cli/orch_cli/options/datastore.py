@@ -13,7 +13,7 @@ _ETCD_OPTIONS: Final = ("ca-file", "cert-file", "key-file", "prefix", "compactio
 
 
 def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
-    """Adds the options that `datastore` reads."""
+    """Adds ``--datastore`` and the ``--datastore-*`` options for etcd, which `datastore` reads."""
     parser.add_argument(
         "--datastore",
         required=required,
@@ -46,13 +46,13 @@ def add_datastore(parser: argparse.ArgumentParser, *, required: bool = False) ->
 
 
 def add_client_certificate(parser: argparse.ArgumentParser) -> None:
-    """Adds the options for this node's own client certificate."""
+    """Adds the options for the client certificate and key with which this node authenticates to etcd."""
     parser.add_argument("--datastore-cert-file", default="", metavar="FILE", help="client certificate for etcd")
     parser.add_argument("--datastore-key-file", default="", metavar="FILE", help="key of the client certificate")
 
 
 def datastore(arguments: argparse.Namespace) -> orch.ExternalDatastore | None:
-    """Returns the chosen etcd, or None for the embedded datastore.
+    """Returns the etcd settings from the ``--datastore*`` options, or None for the embedded datastore.
 
     Raises:
         UsageError: an option for etcd was given without endpoints.

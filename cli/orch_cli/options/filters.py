@@ -1,4 +1,4 @@
-"""The ``--filter`` option of lists and prunes."""
+"""The ``--filter`` option of the commands that list or prune objects."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from orch_proto.node_pb2 import PruneFilter
 
 
 def add_filter_option(parser: argparse.ArgumentParser, keys: FilterKeys) -> None:
-    """Adds ``-f`` and ``--filter`` to a list. `read_filters` returns their values."""
+    """Adds ``-f`` and ``--filter`` with the given keys to a list command. `read_filters` parses them."""
     _add(parser, keys, ("-f", "--filter"), "show only what matches")
 
 
 def add_prune_filter_option(parser: argparse.ArgumentParser, keys: FilterKeys) -> None:
-    """Adds ``--filter`` to a prune, where Docker gives it no short form. `read_prune_filter` returns its values."""
+    """Adds ``--filter`` with the given keys to a prune command. `read_prune_filter` parses it.
+
+    As in Docker, the option has no short form there.
+    """
     _add(parser, keys, ("--filter",), "remove only what matches")
 
 
@@ -27,7 +30,9 @@ def _add(parser: argparse.ArgumentParser, keys: FilterKeys, flags: tuple[str, ..
 
 
 def read_filters(arguments: argparse.Namespace, keys: FilterKeys | None = None) -> Filters:
-    """Returns a command's filters. They may have the `keys`, by default those that its help lists.
+    """Parses a command's ``--filter KEY=VALUE`` options.
+
+    `keys` are the valid filter keys. They default to the keys that the command's help lists.
 
     Raises:
         UsageError: a filter lacks its value.
@@ -44,10 +49,16 @@ def read_filters(arguments: argparse.Namespace, keys: FilterKeys | None = None) 
 
 
 def read_prune_filter(arguments: argparse.Namespace) -> PruneFilter | None:
-    """Returns the conditions of a prune, or None if it has none. Raises the errors of `read_filters`."""
+    """Parses a prune command's ``--filter`` options, or returns None if none were given.
+
+    It raises the same errors as `read_filters`.
+    """
     return read_filters(arguments).prune_filter() if arguments.filter else None
 
 
 def take_for_manager(filters: Filters, *keys: str) -> list[Filter]:
-    """Removes some keys from `filters`, and returns them as filters for the manager to apply."""
+    """Removes the given keys from `filters`, and returns them as API filters for the manager to apply.
+
+    The command applies the remaining filters itself.
+    """
     return [Filter(key=key, values=values) for key in keys if (values := filters.pop(key))]

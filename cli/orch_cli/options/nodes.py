@@ -11,7 +11,7 @@ AVAILABILITIES: Final = ("active", "pause", "drain")
 
 
 def add_addresses(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `addresses` reads."""
+    """Adds ``--advertise-addr``, ``--listen-addr`` and ``--data-path-addr``, which `addresses` reads."""
     parser.add_argument(
         "--advertise-addr", default="", metavar="HOST[:PORT]", help="address at which other nodes reach this node"
     )
@@ -22,7 +22,10 @@ def add_addresses(parser: argparse.ArgumentParser) -> None:
 
 
 def addresses(arguments: argparse.Namespace) -> dict[str, str]:
-    """Returns the addresses as keywords for `orch.Daemon.init`."""
+    """Returns the node's advertise, listen and data path addresses as keyword arguments.
+
+    They are for `orch.Daemon.init` and the other calls that put a node in a cluster.
+    """
     return {f"{name}_address": getattr(arguments, f"{name}_addr") for name in ("advertise", "listen", "data_path")}
 
 
@@ -39,12 +42,12 @@ def add_target_node(parser: argparse.ArgumentParser) -> None:
 
 
 def add_availability(parser: argparse.ArgumentParser) -> None:
-    """Adds ``--availability`` for a node that enters a cluster."""
+    """Adds ``--availability`` (active, pause or drain) to a command that adds a node to a cluster."""
     parser.add_argument(
         "--availability", choices=AVAILABILITIES, default="active", help="whether the node accepts tasks"
     )
 
 
 def parse_availability(word: str) -> NodeAvailability.ValueType:
-    """Converts one of the `AVAILABILITIES`."""
+    """Converts ``active``, ``pause`` or ``drain`` to its `NodeAvailability` value."""
     return NodeAvailability.Value(f"NODE_AVAILABILITY_{word.upper()}")

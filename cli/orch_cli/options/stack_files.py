@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def add_file_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options for files, stack name, variables and profiles."""
+    """Adds the arguments that select the stack files, the stack's name, env files and Compose profiles."""
     parser.add_argument(
         "words",
         nargs="*",
@@ -55,9 +55,9 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
 def read_files(
     arguments: argparse.Namespace, load: Callable[..., T], advice: str = "for example: `orch deploy FILE`"
 ) -> T:
-    """Passes the files of the command line to `orch.load_stack` or `orch.check_stack`.
+    """Loads the stack files that the command line names, and returns the result of `load`.
 
-    `advice` says what to do if there is no file.
+    `load` is `orch.load_stack` or `orch.check_stack`. `advice` goes into the error if no file is found.
 
     Raises:
         UsageError: no file was found, or the stack name is ambiguous.
@@ -87,17 +87,20 @@ def read_files(
 
 
 def add_lookup_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `stack_name` reads."""
+    """Adds ``--compose-file`` and ``--env-file``, with which `stack_name` finds a stack's name in its file."""
     repeatable = partial(parser.add_argument, action="append", default=[], metavar="FILE")
     repeatable("-c", "--compose-file", help="stack file to take the stack's name from, if no name is given")
     repeatable("--env-file", help="variables for interpolating the stack file (default: .env next to the file)")
 
 
 def stack_name(arguments: argparse.Namespace, word: str = "") -> str:
-    """Returns the name of the stack that ``orch up`` would deploy, and says where the name comes from.
+    """Resolves an argument that is a stack's name, a stack file or empty to the name of a stack.
+
+    For a file, the result is the name that ``orch up`` would deploy it under, and a note says where that name comes
+    from.
 
     Args:
-        arguments: has the options of `add_lookup_options`.
+        arguments: the parsed options of `add_lookup_options`.
         word: a stack file, a name, which is returned as it is, or "" for the default file.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Parses the values of options: pairs and times."""
+"""Parsers for option values that several commands share: ``NAME=VALUE`` pairs, times and durations."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from orch_support.units import parse_duration_ms, parse_time_ms
 
 
 def split_pairs(entries: Sequence[str], separator: str = "=") -> dict[str, str]:
-    """Splits each entry at its first separator, without checking it."""
+    """Builds a dict by splitting each entry at its first separator, without any validation."""
     parts = (entry.partition(separator) for entry in entries)
     return {name: value for name, _, value in parts}
 
 
 def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
-    """Parses ``NAME=VALUE`` options. A bare name gets an empty value.
+    """Parses ``NAME=VALUE`` options into a dict. A name without ``=`` gets an empty value.
+
+    `what` names the kind of pair in the error message, such as "label".
 
     Raises:
         UsageError: a name is missing.
@@ -34,13 +36,20 @@ def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
 
 
 def parse_variables(values: Sequence[str], what: str) -> dict[str, str]:
-    """Works like `parse_pairs`, but a bare name takes its value from the environment, and is skipped if it has none."""
+    """Parses ``NAME[=VALUE]`` options for environment variables or build arguments into a dict.
+
+    A name without ``=`` takes its value from the environment, and is skipped if it is not set there.
+    """
     known = (text for text in values if "=" in text or text in os.environ)
     return parse_pairs([text if "=" in text else f"{text}={os.environ[text]}" for text in known], what)
 
 
 def parse_time(text: str) -> int:
-    """Parses a time into Unix milliseconds, or 0 if it is empty. Raises `UsageError` if it is invalid."""
+    """Parses a timestamp, or an age such as ``12h``, into Unix milliseconds. An empty text gives 0.
+
+    Raises:
+        UsageError: the text is not a valid time.
+    """
     if not text:
         return 0
     try:
@@ -51,7 +60,11 @@ def parse_time(text: str) -> int:
 
 
 def parse_time_range(since: str, until: str, what: str) -> tuple[int, int]:
-    """Parses ``--since`` and ``--until`` like `parse_time`. Raises `UsageError` if they are in the wrong order."""
+    """Parses ``--since`` and ``--until`` into a pair of Unix milliseconds, with 0 for an omitted value.
+
+    Raises:
+        UsageError: a time is invalid, or the two are in the wrong order. `what` is the headline for the wrong order.
+    """
     since_ms, until_ms = parse_time(since), parse_time(until)
     if 0 < until_ms < since_ms:
         raise UsageError(what, "--since is later than --until", "swap them, as in --since 12h --until 1h")
@@ -59,10 +72,13 @@ def parse_time_range(since: str, until: str, what: str) -> tuple[int, int]:
 
 
 def set_default_monitor(services: Sequence[ServiceSpec], duration: str) -> None:
-    """Sets the update and rollback monitor of the services that have none, unless `duration` is empty.
+    """Sets the monitor period in the update and rollback settings of the services that specify none.
+
+    The monitor period is how long a new task must stay up for its rollout to succeed. Jobs are skipped, and an empty
+    `duration` changes nothing.
 
     Raises:
-        UsageError: it is not a duration.
+        UsageError: `duration` is not a valid duration.
     """
     if not duration:
         return

@@ -39,7 +39,10 @@ class _Step:
 
 
 class TerminalBuildProgress:
-    """A terminal display for build events. It redraws periodically to keep the timers running."""
+    """Shows the steps of an image build on a terminal, redrawing them in place.
+
+    A thread redraws the display periodically, so that the timers of running steps advance between events.
+    """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -53,10 +56,10 @@ class TerminalBuildProgress:
         self._draw_thread: threading.Thread | None = None
 
     def show(self, event: BuildEvent) -> None:
-        """Records an event."""
+        """Updates the state of the build's steps with an event. The next redraw shows the change."""
         kind = event.kind
         line = _printable(event.text)
-        if self._draw_thread is None:  # start lazily, so that a rejected build draws nothing
+        if self._draw_thread is None:  # Start drawing only at the first event, so that a rejected build draws nothing.
             self._draw_thread = threading.Thread(target=self._redraw, daemon=True)
             self._draw_thread.start()
         with self._lock:
@@ -74,7 +77,7 @@ class TerminalBuildProgress:
                 step.outcome = kind
 
     def close(self) -> None:
-        """Draws the final state, followed by the output of failed steps."""
+        """Stops redrawing, draws the final state of the build, and prints the output of the failed steps."""
         if self._draw_thread is None:
             return
         self._finished.set()

@@ -21,7 +21,10 @@ _FAILURE_LINES: Final = 200
 
 @contextmanager
 def build_display(style: str) -> Iterator[Callable[[BuildEvent], None] | None]:
-    """Yields the function that shows events in a ``--progress`` style, or None for ``quiet``."""
+    """Yields a callback that shows build events on standard error, in the given ``--progress`` style.
+
+    It yields None for ``quiet``. The default style is ``tty`` on a terminal and ``plain`` otherwise.
+    """
     if style not in ("tty", "plain", "quiet"):
         style = "tty" if sys.stderr.isatty() else "plain"
     if style == "tty":
@@ -32,9 +35,10 @@ def build_display(style: str) -> Iterator[Callable[[BuildEvent], None] | None]:
 
 
 class BriefBuildLog:
-    """Prints a line for each step that has run, and the last output of one that fails.
+    """A short build log: one line for each step that ran, and the last output of a step that failed.
 
-    Every `interval_s` seconds until it is closed, it names the steps that still run, even if they are silent.
+    Until it is closed, it also prints which steps are still running every `interval_s` seconds, even if they have no
+    output.
     """
 
     def __init__(self, interval_s: float = SIGN_OF_LIFE_S) -> None:
@@ -44,11 +48,11 @@ class BriefBuildLog:
         threading.Thread(target=self._name_running_steps, args=(interval_s,), daemon=True).start()
 
     def close(self) -> None:
-        """Ends the periodic lines."""
+        """Stops the thread that periodically prints which build steps are still running."""
         self._closed.set()
 
     def show(self, event: BuildEvent) -> None:
-        """Shows an event, or keeps it until its step ends."""
+        """Handles a build event. A step's title and output are buffered until the step ends."""
         step = event.step
         if event.kind is BuildEventKind.STARTED:
             self._titles[step] = event.text
@@ -75,7 +79,11 @@ class BriefBuildLog:
 
 
 class StackBuildDisplay:
-    """Shows the progress of `orch.Images.build_and_deliver` on standard error, if `is_brief` as a `BriefBuildLog`."""
+    """Shows on standard error how a stack's images are built and delivered to the nodes.
+
+    It displays the reports of `orch.Images.build_and_deliver`. With `is_brief`, each build is shown as a
+    `BriefBuildLog`, which omits the output of successful steps.
+    """
 
     def __init__(self, *, is_brief: bool = False) -> None:
         self._is_brief = is_brief
@@ -84,7 +92,7 @@ class StackBuildDisplay:
         self._transfers = TransferDisplay(sys.stderr)
 
     def show(self, progress: BuildStatus | BuildEvent | TransferProgress) -> None:
-        """Shows one report."""
+        """Shows a progress report: the start or end of a build, a build event, or an image transfer."""
         match progress:
             case BuildStatus(build=build, has_ended=False):
                 print(f"Building {build.image} from {without_credentials(build.context)}", file=sys.stderr, flush=True)
@@ -94,7 +102,7 @@ class StackBuildDisplay:
                     self._show_event = self._current.enter_context(build_display("auto"))
             case BuildStatus():
                 self._current.close()
-                self._transfers = TransferDisplay(sys.stderr)  # restarts its clock
+                self._transfers = TransferDisplay(sys.stderr)  # A new display counts the elapsed time from zero.
             case BuildEvent() if self._show_event:
                 self._show_event(progress)
             case TransferProgress():

@@ -1,4 +1,4 @@
-"""Writes a context for another user or machine."""
+"""Exports a context (a cluster's addresses and credentials) to a file, for another user or machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,12 @@ from orch_support.state_files import write_file
 
 
 def check_destination(path: str) -> None:
-    """Raises `UsageError` if the file exists or cannot be created, or if it is ``-`` and that is a terminal."""
+    """Checks that a context can be written to `path`, which is a new file or ``-`` for standard output.
+
+    Raises:
+        UsageError: the file exists or cannot be created, or standard output is a terminal, which would show the private
+            key.
+    """
     if path == "-":
         if sys.stdout.isatty():
             raise UsageError(
@@ -25,7 +30,10 @@ def check_destination(path: str) -> None:
 
 
 def write_context(context: Context, path: str) -> None:
-    """Writes a context to a new file, or to standard output for ``-``. See `check_destination` for errors."""
+    """Writes a context, including its private key, to a new file or to standard output for ``-``.
+
+    It raises the errors of `check_destination`.
+    """
     check_destination(path)
     if path == "-":
         sys.stdout.write(context.to_json())

@@ -29,7 +29,10 @@ _NO_TRANSFERS: Final[Transfers] = {}
 
 
 class DeployProgress:
-    """A display for the progress of services. This base class is the quiet one."""
+    """The base class of the displays that show the progress of services while a command waits for them.
+
+    The base class itself implements the ``quiet`` style, which prints only notices.
+    """
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         self._stack = stack
@@ -38,10 +41,13 @@ class DeployProgress:
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Shows a new state."""
+        """Shows the current progress of the services. The base class shows nothing."""
 
     def notify(self, text: str) -> None:
-        """Reports that the connection was lost or restored. Any progress shown so far is out of date."""
+        """Prints a notice, such as that the connection was lost or restored.
+
+        Any progress that was shown before the notice is out of date.
+        """
         print(f"orch: {text}", file=self._stream)
 
     def _short_name(self, service: ServiceProgress) -> str:
@@ -49,7 +55,10 @@ class DeployProgress:
 
 
 def make_progress(style: str, stack: str, stream: TextIO) -> DeployProgress:
-    """Returns the display for a ``--progress`` style. ``auto`` is ``tty`` on a terminal and ``plain`` otherwise."""
+    """Returns the display of a deploy's progress for a ``--progress`` style.
+
+    ``auto`` means ``tty`` on a terminal, and ``plain`` otherwise.
+    """
     if style == "auto":
         style = "tty" if stream.isatty() else "plain"
     displays = {"tty": TerminalProgress, "json": JsonProgress, "quiet": DeployProgress}
@@ -68,7 +77,10 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
 
 
 def _counts_say_it_all(service: ServiceProgress) -> bool:
-    """Returns whether a service simply runs or has completed, so that `_describe` would only repeat `_counts`."""
+    """Returns whether a service's task counts tell its whole state, so that its log line needs no description.
+
+    That is the case if the service is simply running or has completed.
+    """
     if service.status is not ServiceConvergence.CONVERGED or not service.desired:
         return False
     if service.completed is None:
@@ -79,7 +91,10 @@ def _counts_say_it_all(service: ServiceProgress) -> bool:
 
 
 def _counts(service: ServiceProgress, *, is_brief: bool = False) -> str:
-    """Returns ``2/3 running``, ``3/3 running (1 up to date)`` or ``2/5 completed``. A brief one omits the verb."""
+    """Formats a service's task counts, such as ``2/3 running (1 up to date)`` or ``2/5 completed``.
+
+    `is_brief` omits the word ``running`` or ``completed``.
+    """
     if service.completed is not None:
         return f"{service.completed}/{service.desired}" + ("" if is_brief else " completed")
     text = f"{service.running}/{service.desired}" + ("" if is_brief else " running")
@@ -90,7 +105,7 @@ def _counts(service: ServiceProgress, *, is_brief: bool = False) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Line:
-    """The last line of a service in a log."""
+    """What the plain progress log last printed for a service, and how many seconds into the wait."""
 
     service: ServiceProgress
     description: str
@@ -98,23 +113,28 @@ class _Line:
 
 
 class PlainProgress(DeployProgress):
-    """A display for CI logs. Results and failures get a line at once, and intermediate states only if they last."""
+    """Shows a deploy's progress as a log of timestamped lines, for CI and other non-terminal output.
+
+    Results and failures are printed at once. Intermediate states are rate-limited, so only those that last are printed.
+    """
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         super().__init__(stack, stream)
         self._shown: dict[str, _Line] = {}
-        #: When the wait began, which may be after a long build.
+        #: The command's elapsed time when the wait began, which may be after a long build. None before the first
+        #: update.
         self._started_s: float | None = None
         self._last_line_s = 0.0
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Prints the services whose state has changed in a way that matters."""
+        """Prints a log line for each service that has a result or a failure, or is due for a progress line."""
         if self._started_s is None:
             self._started_s = elapsed_s
             for service in services:
-                if self._stack and service.status is ServiceConvergence.CONVERGED:  # it has not changed
+                # Already converged, so the deploy has not changed it and it needs no line.
+                if self._stack and service.status is ServiceConvergence.CONVERGED:
                     self._shown[service.name] = _Line(service, _describe(service, transfers), 0)
         waited_s = elapsed_s - self._started_s
         for service in services:
@@ -132,12 +152,17 @@ class PlainProgress(DeployProgress):
             print(f"{line} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
     def notify(self, text: str) -> None:
-        """Prints the message. All services are then printed again."""
+        """Prints a notice with a timestamp, and forgets what was shown, so that all services are printed again."""
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
         self._shown.clear()
 
     def _due_s(self, service: ServiceProgress, description: str) -> float:
-        """Returns the time into the wait from which a service's state is worth a line."""
+        """Returns when a service's current state should be logged, in seconds since the wait began.
+
+        A new result or failure is due at once (0). Other changes are rate-limited, and an unchanged service only gets
+        an occasional line to show that the wait continues. For an unchanged service that has converged, the result is
+        infinity.
+        """
         last = self._shown.get(service.name)
         is_result = service.status not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
         is_converged = service.status is ServiceConvergence.CONVERGED
@@ -154,7 +179,7 @@ class PlainProgress(DeployProgress):
 
 
 class JsonProgress(DeployProgress):
-    """A display that prints one JSON object per change."""
+    """Shows a deploy's progress as JSON lines, with one object for each change of a service's state."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         super().__init__(stack, stream)
@@ -163,7 +188,7 @@ class JsonProgress(DeployProgress):
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Prints the services that changed."""
+        """Prints a JSON line for each service whose progress has changed since the last update."""
         for service in services:
             pull = transfers.get(service.name)
             if self._shown.get(service.name) != (service, pull):
@@ -198,13 +223,13 @@ class JsonProgress(DeployProgress):
                 print(json.dumps(record, ensure_ascii=False), file=self._stream, flush=True)
 
     def notify(self, text: str) -> None:
-        """Prints the message. The next update prints all services again."""
+        """Prints a notice as a JSON line. The next update then prints all services again."""
         print(json.dumps({"stack": self._stack, "notice": text}), file=self._stream, flush=True)
         self._shown.clear()
 
 
 class TerminalProgress(DeployProgress):
-    """A display that redraws one line per service in place."""
+    """Shows a deploy's progress on a terminal, with one progress bar per service, redrawn in place."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
         super().__init__(stack, stream)
@@ -213,9 +238,9 @@ class TerminalProgress(DeployProgress):
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
     ) -> None:
-        """Draws the services that fit on the screen, and a count of the rest."""
+        """Redraws the progress lines of the services that fit on the screen, and a count of the rest."""
         size = shutil.get_terminal_size()
-        if len(services) >= size.lines:  # not all fit, so those that have converged give way
+        if len(services) >= size.lines:  # Not all services fit, so show those that have not converged first.
             services = sorted(services, key=lambda service: service.status is ServiceConvergence.CONVERGED)
         shown = services[: max(size.lines - 2, 1)]
         width = max((len(self._short_name(service)) for service in shown), default=0)
@@ -239,7 +264,7 @@ class TerminalProgress(DeployProgress):
         return f"{mark} {name:<{width}}  {bar}{counts}  {_describe(service, transfers)}"
 
     def notify(self, text: str) -> None:
-        """Replaces the progress display with the message."""
+        """Erases the progress lines, and prints a notice in their place."""
         if self._lines:
             redraw(self._stream, self._lines, ())
         print(text, file=self._stream, flush=True)

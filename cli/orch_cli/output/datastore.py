@@ -1,4 +1,4 @@
-"""Formats the health of etcd."""
+"""Formats the health of an external etcd, for ``orch cluster info`` and ``orch doctor``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def members_summary(datastore: DatastoreInfo) -> str:
 
 
 def endpoint_lines(datastore: DatastoreInfo) -> list[str]:
-    """Returns a table with one row for each endpoint."""
+    """Returns the lines of a table with the status, version, latency and space of each etcd endpoint."""
     return table_lines(_HEADERS, [_row(each, is_full=datastore.full) for each in datastore.endpoints])
 
 

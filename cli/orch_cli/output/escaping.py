@@ -1,7 +1,8 @@
-"""Keeps control characters from stack files, images and nodes away from the terminal.
+"""Escapes control characters in the output, to prevent terminal escape injection.
 
-``main`` wraps standard output and standard error in `EscapingStream`, so commands need no escaping of their own. Pipes
-are covered too, because they usually end at a terminal. Only `write_control` and a stream's ``buffer`` bypass it.
+The output may contain text from stack files, images and nodes. ``main`` wraps standard output and standard error in
+`EscapingStream`, so commands need no escaping of their own. Pipes are escaped too, because they usually end at a
+terminal. Only `write_control` and a stream's ``buffer`` bypass the escaping.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import re
 from collections.abc import Iterable
 from typing import TextIO
 
-#: C0, DEL, C1, and the surrogates that Python writes as raw bytes. The notation keeps JSON output valid and lossless.
+#: The escapes for C0, DEL, C1, and the surrogates that Python writes as raw bytes. They use JSON's notation, which
+#: keeps JSON output valid and lossless.
 _IN_LINE = {code: f"\\u{code:04x}" for code in (*range(0x20), *range(0x7F, 0xA0), *range(0xDC80, 0xDD00))}
 _IN_TEXT = {code: escaped for code, escaped in _IN_LINE.items() if chr(code) not in "\n\t"}
 _COLOUR = re.compile(r"(\x1b\[[0-9;:]*m)")
@@ -23,12 +25,15 @@ def escape(text: str) -> str:
 
 
 def escape_line(text: str) -> str:
-    """Returns the text with all control characters escaped, so that it cannot forge another line or column."""
+    """Escapes all control characters, including tabs and newlines, so text cannot forge a line or column."""
     return text if text.isprintable() else text.translate(_IN_LINE)
 
 
 def escape_except_colours(text: str) -> str:
-    """Like `escape`, but keeps colours (SGR sequences of ECMA-48) and resets them at the end."""
+    """Escapes control characters except tabs, line endings and colour codes (SGR sequences of ECMA-48).
+
+    If the text contains any escape character, a colour reset is appended.
+    """
     if "\x1b" not in text:
         return escape(text)
     parts = _COLOUR.split(text)
@@ -42,7 +47,7 @@ def strip_sequences(text: str) -> str:
 
 
 class EscapingStream:
-    """A text stream that applies `escape` to everything written to it."""
+    """A wrapper around a text stream that escapes the control characters in everything written to it."""
 
     def __init__(self, stream: TextIO) -> None:
         self.unescaped = stream
@@ -53,7 +58,7 @@ class EscapingStream:
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
-        """Writes the escaped lines."""
+        """Writes the lines with their control characters escaped."""
         self.unescaped.writelines(map(escape, lines))
 
     def __getattr__(self, name: str) -> object:
@@ -62,12 +67,15 @@ class EscapingStream:
 
 
 def write_control(stream: TextIO, sequence: str) -> None:
-    """Writes one of orch's own control sequences. Any untrusted text in it must already be escaped."""
+    """Writes one of orch's own terminal control sequences, bypassing `EscapingStream`.
+
+    Any untrusted text in the sequence must already be escaped.
+    """
     getattr(stream, "unescaped", stream).write(sequence)
 
 
 def redraw(stream: TextIO, drawn: int, lines: Iterable[str]) -> None:
-    """Replaces the last ``drawn`` lines on a terminal."""
+    """Overwrites the last `drawn` lines on a terminal with `lines`, to update a live display in place."""
     up = f"\x1b[{drawn}A" if drawn else ""
     text = "".join(f"\x1b[2K{escape_line(line)}\n" for line in lines)
     write_control(stream, f"{up}{text}\x1b[J")

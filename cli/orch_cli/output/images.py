@@ -10,7 +10,7 @@ from orch_proto.node_pb2 import ImageSummary
 
 
 class _NamedImage(NamedTuple):
-    """An image under one of its names."""
+    """A row of an image list: an image with one of its names. An image with several names has several rows."""
 
     image: ImageSummary
     repository: str
@@ -38,7 +38,10 @@ IMAGES: Final = Listing[_NamedImage](
 
 
 def split_tag(reference: str) -> tuple[str, str]:
-    """Splits a reference into name and tag. A colon before a slash introduces a registry port."""
+    """Splits an image reference into (name, tag). The tag is empty if the reference has none.
+
+    A colon before a slash belongs to the registry's port, as in ``registry:5000/app``.
+    """
     name, colon, tag = reference.rpartition(":")
     return (name, tag) if colon and "/" not in tag else (reference, "")
 

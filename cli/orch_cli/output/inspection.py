@@ -11,7 +11,8 @@ from orch_cli.errors import UsageError
 from orch_cli.output.objects import print_values
 from orch_cli.output.template import Template
 
-#: Optional top-level fields. Any other missing field is treated as an error in the template.
+#: Default values for the optional top-level fields of Docker's documents. A template that uses any other missing field
+#: is an error.
 _OPTIONAL: Final = {
     **dict.fromkeys(("PreviousSpec", "UpdateStatus", "JobStatus", "JobIteration", "ManagerStatus")),
     **dict.fromkeys(("NetworksAttachments", "GenericResources")),
@@ -21,7 +22,11 @@ _OPTIONAL: Final = {
 
 
 def chosen_template(text: str) -> Template | None:
-    """Parses a ``--format``, or returns None for ``text`` and ``json``. Raises `UsageError` if it is invalid."""
+    """Parses the value of ``--format`` as a Go template, or returns None for ``text`` and ``json``.
+
+    Raises:
+        UsageError: the value is not a valid template.
+    """
     if text in ("text", "json"):
         return None
     if "{{" not in text:
@@ -31,7 +36,7 @@ def chosen_template(text: str) -> Template | None:
 
 
 def add_inspect_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `print_inspected` reads."""
+    """Adds ``--format`` and ``--pretty`` to an ``inspect`` command. `print_inspected` reads them."""
     style = parser.add_mutually_exclusive_group()
     style.add_argument(
         "-f",
@@ -45,7 +50,10 @@ def add_inspect_options(parser: argparse.ArgumentParser) -> None:
 def print_inspected(
     arguments: argparse.Namespace, values: Sequence[dict[str, Any]], documents: Iterable[dict[str, Any]] = ()
 ) -> None:
-    """Prints objects. `documents` has them in Docker's format, if that differs; templates see the fields of both.
+    """Prints the objects of an ``inspect`` command, in the style that ``--format`` or ``--pretty`` selects.
+
+    `values` has the objects in orch's format, which is printed by default. `documents` has the same objects in Docker's
+    format, if that differs, and is printed for ``--format json``. A template can use the fields of both.
 
     Raises:
         UsageError: the format is invalid.

@@ -18,19 +18,19 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Column(Generic[T]):
-    """One column in a list of items."""
+    """A column in the output of a list command: its header, and how to get its text from an item."""
 
     #: Its name in templates and JSON.
     field: str
     header: str
     value: Callable[[T], str]
-    #: Applied to the value, except with ``--no-trunc``.
+    #: Shortens the value for display. It is not applied with ``--no-trunc``.
     shorten: Callable[[str], str] = str
 
 
 @dataclass(frozen=True)
 class Listing(Generic[T]):
-    """The columns of a list command."""
+    """The definition of a list command's output: its default columns, optional columns and ``-q`` field."""
 
     #: The columns of the default table.
     columns: tuple[Column[T], ...]
@@ -40,11 +40,14 @@ class Listing(Generic[T]):
     extra: tuple[Column[T], ...] = ()
 
     def headers(self) -> dict[str, str]:
-        """Returns the header of each field."""
+        """Returns the table header of every column, including the extra columns, by field name."""
         return {column.field: column.header for column in self.columns + self.extra}
 
     def row(self, item: T, *, no_trunc: bool = False) -> dict[str, str]:
-        """Returns the value of each field."""
+        """Converts an item to a row, which maps the field name of every column to its text.
+
+        Long values are shortened unless `no_trunc` is set.
+        """
         row = {}
         for column in self.columns + self.extra:
             value = column.value(item)
@@ -52,23 +55,30 @@ class Listing(Generic[T]):
         return row
 
     def rows(self, items: Iterable[T], *, no_trunc: bool = False) -> list[dict[str, str]]:
-        """Returns the `row` of each item."""
+        """Converts each item to a row, which maps the field name of every column to its text."""
         return [self.row(item, no_trunc=no_trunc) for item in items]
 
     def select(self, *fields: str) -> tuple[Column[T], ...]:
-        """Returns some of the columns, for another view of the same rows."""
+        """Returns the columns with the given field names, for building another listing of the same rows."""
         by_field = {column.field: column for column in self.columns + self.extra}
         return tuple(by_field[field] for field in fields)
 
     def also_showing(self, field: str) -> Listing[T]:
-        """Returns a listing whose default table ends with one of the `extra` columns."""
+        """Returns a copy of this listing in which the extra column `field` is appended to the default table."""
         return replace(self, columns=self.columns + self.select(field))
 
 
 def add_list_options(
     parser: argparse.ArgumentParser, *, quiet: str = "IDs", no_trunc: bool = False, filters: FilterKeys | None = None
 ) -> None:
-    """Adds the options that all lists share, and ``--filter`` if the list has `filters`. ``-q`` prints `quiet`."""
+    """Adds the common options of list commands: ``--format`` and ``--quiet``.
+
+    Args:
+        parser: the command's parser.
+        quiet: what ``--quiet`` prints, such as "names", for the help text.
+        no_trunc: whether to add ``--no-trunc``.
+        filters: the valid keys of ``--filter``, or None for no such option.
+    """
     parser.add_argument(
         "--format",
         metavar="FORMAT",
@@ -85,7 +95,9 @@ def add_list_options(
 def print_listing(
     listing: Listing[T], rows: Sequence[Mapping[str, str]], arguments: argparse.Namespace, stream: TextIO | None = None
 ) -> None:
-    """Prints the rows. If there are none, a table still has its header.
+    """Prints the rows of a list command as a table, JSON lines or a template, according to ``--format``.
+
+    With ``--quiet``, only one field of each row is printed. A table without rows still has its header.
 
     Raises:
         UsageError: the format is invalid.
@@ -140,12 +152,12 @@ def truncate(text: str, length: int) -> str:
 
 
 def truncated_to(length: int) -> Callable[[str], str]:
-    """Returns a `Column.shorten` that truncates."""
+    """Returns a function that truncates text to `length` characters, for use as `Column.shorten`."""
     return lambda text: truncate(text, length)
 
 
 def flag_text(value: object) -> str:
-    """Returns ``true`` or ``false``."""
+    """Formats a value's truthiness as ``true`` or ``false``, for a table cell."""
     return "true" if value else "false"
 
 

@@ -19,12 +19,12 @@ from orch_support.units import format_duration_ms, format_share, format_size_byt
 
 
 def _size(size_bytes: int) -> str:
-    """Returns a size exactly if that takes few digits, and otherwise rounded."""
+    """Formats a size exactly if the result is short, such as ``1500M``, and otherwise rounds it."""
     exact = format_size_bytes(size_bytes)
     return exact if len(exact) <= len("1500M") else format_memory(size_bytes)
 
 
-#: The fields whose keys and values the user chose.
+#: The fields that contain maps of user-defined keys and values, which are printed verbatim.
 _MAPS: Final = ("labels", "Labels", "service_labels", "options", "Options", "driver_options", "sysctls")
 _UNITS: Final[dict[str, Callable[[int], str]]] = {
     "_unix_ms": format_time,
@@ -35,7 +35,7 @@ _UNITS: Final[dict[str, Callable[[int], str]]] = {
 
 @cache
 def _enum_words() -> dict[str, str]:
-    """Returns the words for the names of all enum values."""
+    """Maps the name of each protobuf enum value to the word that users see, such as ``running``."""
     modules = (types_pb2, specs_pb2, objects_pb2)
     enums = (getattr(module, name) for module in modules for name in module.DESCRIPTOR.enum_types_by_name)
     return {name: enum_word(enum, value).replace("_", "-") for enum in enums for name, value in enum.items()}
@@ -68,7 +68,11 @@ def print_values(values: Sequence[dict[str, object]], *, pretty: bool) -> None:
 
 
 def _in_words(key: str, value: object) -> tuple[str, object]:
-    """Returns a field with a time, duration, size or enum value as people write it."""
+    """Rewrites a field for ``inspect --pretty``, and returns the new (key, value).
+
+    Times, durations, sizes and enum values become human-readable, and a unit suffix such as ``_ms`` is removed from the
+    key. Other fields are unchanged.
+    """
     if key == "nano_cpus" and is_decimal(str(value)):
         return "cpus", f"{int(str(value)) / 1e9:g}"
     if key in ("traffic", "cpu_share", "tolerance") and isinstance(value, float):

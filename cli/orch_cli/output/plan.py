@@ -1,4 +1,4 @@
-"""Formats the changes to a stack, as ``orch deploy`` makes and ``orch plan`` predicts them."""
+"""Formats the changes to a stack that ``orch deploy`` makes or ``orch plan`` predicts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _ORDER: Final = ("stack", "network", "volume", "secret", "config", "service")
 
 
 def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
-    """Returns a line for each object that is being changed."""
+    """Returns a line such as ``Creating service web`` for each object that a deploy or removal changes."""
     lines = []
     for change in sorted(changes, key=_order):
         if change.change in _VERBS:
@@ -63,12 +63,12 @@ def _remark(change: ObjectChange) -> str:
 
 
 def _is_reused(change: ObjectChange) -> bool:
-    """Returns whether a stack takes over a volume as it is."""
+    """Returns whether a change only means that the stack adopts an existing volume without modifying it."""
     return change.kind == ObjectKind.OBJECT_KIND_VOLUME and change.change == CHANGE_KIND_UPDATE and not change.fields
 
 
 def grant_lines(grants: Iterable[Grant]) -> list[str]:
-    """Returns a line for each service that lists its grants."""
+    """Formats the privileges that a stack's services are granted, as one line per service."""
     by_service: dict[str, list[str]] = {}
     for grant in grants:
         warning = " (root on the node)" if grant.is_root_equivalent else ""
@@ -82,7 +82,7 @@ def _order(change: ObjectChange) -> tuple[int, str]:
 
 
 def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
-    """Returns a line for each object that changes, followed by one for each of its settings that does."""
+    """Formats a stack's changes as a diff: a line per object, followed by a line per changed setting."""
     lines = []
     for change in changes:
         if change.change == CHANGE_KIND_NONE and not change.remark:
@@ -101,7 +101,7 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
 
 
 def format_plan(name: str, response: PlanStackResponse) -> list[str]:
-    """Returns the plan as lines of text."""
+    """Returns the lines that ``orch plan`` prints: the changes, the placement of tasks, and the privileges."""
     lines = format_changes(response.changes) or [f"Nothing would change in stack {name}"]
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")

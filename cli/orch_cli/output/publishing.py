@@ -9,7 +9,7 @@ from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, Endpoint,
 
 
 def publishing_lines(name: str, endpoint: Endpoint) -> list[str]:
-    """Returns one line for each publishing mode that a service uses.
+    """Describes a service's published ports, with one line for each publishing mode that it uses.
 
     Args:
         name: the service name to show.
@@ -28,7 +28,11 @@ def publishing_lines(name: str, endpoint: Endpoint) -> list[str]:
 
 
 def address_note(endpoints: Iterable[Endpoint]) -> str:
-    """Returns one remark for all new services whose tasks may not see the client's address; empty if there are none."""
+    """Returns a note that tasks may see a node's address instead of the client's, or an empty string.
+
+    The note applies if any of the endpoints publishes a port on every node without the PROXY protocol. A deploy prints
+    it once for all of its new services.
+    """
     ports = (port for each in endpoints for port in each.ports if not _is_proxied(port, each))
     if all(port.mode == PUBLISH_MODE_HOST for port in ports):
         return ""

@@ -50,7 +50,10 @@ HISTORY: Final = Listing[_Entry](
 
 
 def history_rows(releases: Sequence[StackRelease], *, in_full: bool) -> list[dict[str, str]]:
-    """Returns a row for each release, given the newest first."""
+    """Returns the rows of ``orch stack history``, one per release. `releases` must be sorted newest first.
+
+    `in_full` turns off the truncation of long values.
+    """
     entries = (_Entry(release, previous) for release, previous in pairwise([*releases, StackRelease()]))
     return HISTORY.rows(entries, no_trunc=in_full)
 
@@ -60,7 +63,7 @@ def _images(release: StackRelease) -> list[str]:
 
 
 def mixed_stack_lines(deployment: orch.Deployment, revisions: Mapping[str, orch.ServiceRevision]) -> list[str]:
-    """Returns which services are new and which are old after a deploy that has failed."""
+    """Returns lines that list which services are new, partly new or old after a failed deploy."""
     lines = []
     for revision in orch.ServiceRevision:
         names = [name.removeprefix(f"{deployment.name}_") for name in sorted(revisions) if revisions[name] is revision]
@@ -70,6 +73,6 @@ def mixed_stack_lines(deployment: orch.Deployment, revisions: Mapping[str, orch.
 
 
 def rollback_advice(deployment: orch.Deployment) -> str:
-    """Returns the command that undoes a deploy."""
+    """Returns a sentence with the command that rolls a stack back to its last successful release."""
     number = deployment.last_successful_release
     return f"To return the whole stack to release {number}: orch stack rollback {deployment.name} --to {number}"

@@ -17,10 +17,12 @@ from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, Service
 
 
 def url_lines(report: orch.RouteReport, stack: str, *, is_playground: bool, is_forwarded: bool) -> Iterator[str]:
-    """Yields the URLs that answer, and a command that works if a plain ``curl`` would not.
+    """Yields a line with the URL of each working route, to be printed after a deploy.
+
+    If a plain ``curl`` would fail, because of the local CA or missing DNS, it also yields a command that works.
 
     Args:
-        report: the result of the wait.
+        report: the result of waiting for the routes.
         stack: the prefix to omit from the names of services.
         is_playground: whether the cluster is a playground, to which no DNS name points.
         is_forwarded: whether this machine's loopback address leads to that playground.
@@ -48,7 +50,10 @@ def url_lines(report: orch.RouteReport, stack: str, *, is_playground: bool, is_f
 
 
 def explain_routes(report: orch.RouteReport) -> int:
-    """Prints what is wrong, and returns the exit status."""
+    """Prints the problems that were found while waiting for routes, and returns the exit status.
+
+    The status is `EXIT_ERROR` for a problem that is more than a warning, or else `EXIT_TIMEOUT` if the wait timed out.
+    """
     status = EXIT_OK
     for each in report.problems:
         if each.caused_by:
@@ -67,7 +72,11 @@ def explain_routes(report: orch.RouteReport) -> int:
 
 
 async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
-    """Returns the requests and errors of a service's canary beside those of its stable revision, and its schedule."""
+    """Returns the lines of a table that compares the requests and errors of a canary and the stable revision.
+
+    A last line says when the canary is promoted automatically, if it will be. A service without routes has no request
+    statistics, and gets only that line.
+    """
     if not service.spec.endpoint.routes:
         return _promotion_lines(service)
     routes = await cluster.routes.traffic(service.id)

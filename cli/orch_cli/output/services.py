@@ -103,7 +103,7 @@ def service_rows(
 
 
 def note_without_tasks(services: Iterable[Service]) -> None:
-    """Says why idle and stopped services run no tasks."""
+    """Prints a note for each stopped or idle service, which says why it has no tasks and how it starts."""
     for service in services:
         name = service.spec.annotations.name
         if is_stopped(service):

@@ -27,7 +27,7 @@ from orch_support.text import format_duration, natural_key
 
 
 class _ListedTask(NamedTuple):
-    """A task, and the values of its row that depend on other objects or on the command's options."""
+    """A row of a task list: a task, and the values that depend on other objects or on the command's options."""
 
     task: Task
     node: Node | None
@@ -97,7 +97,7 @@ def current_state(task: Task, node: Node | None, now_ms: int) -> str:
 
 
 def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
-    """Returns a task's error, warning or reason for waiting. Empty if there is none."""
+    """Returns the text for a task's ERROR column: its error, a warning or why it waits. Empty if none."""
     status = task.status
     if node is not None and is_disconnected(task, node):
         seen = f"node down, last seen {state_name(status.state)}"
@@ -128,7 +128,10 @@ def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:
 
 
 def _restart_reason(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> str:
-    """Returns the failure that caused a restart, until the replacement task is running."""
+    """Returns the previous failure in a restarting task's slot, for the task's ERROR column.
+
+    The result is empty once the task is running, or if it is not a restart.
+    """
     failed = failures.get((task.service_id, slot_of(task)))
     is_restarting = task.restart_count > 0 and task.status.state < TaskState.TASK_STATE_RUNNING
     if failed is None or not is_restarting:
@@ -146,10 +149,10 @@ def task_rows(
     earlier: Iterable[Task] = (),
     services: Iterable[Service] = (),
 ) -> list[dict[str, str]]:
-    """Returns rows sorted by service and slot, with the live tasks of each slot first, and then the newest.
+    """Returns the rows of a task list such as ``orch ps``, sorted by service and slot.
 
-    Failures among the hidden ``earlier`` tasks are shown in the rows of their replacements. The canaries of the
-    ``services`` are marked.
+    Within a slot, live tasks come first, and then the newest. `earlier` has tasks that are not listed, but whose
+    failures are shown in the rows of their replacements. Tasks that are canaries of one of the `services` are marked.
     """
     by_id = {service.id: service for service in services}
     failures = _last_failures(earlier)
@@ -186,7 +189,7 @@ def task_rows(
 
 
 def format_ports(ports: Iterable[PortConfig]) -> str:
-    """Formats the ports that are published on every node."""
+    """Formats a service's ports for the PORTS column, leaving out those published in host mode."""
     return join_ports(port for port in ports if port.mode != PUBLISH_MODE_HOST)
 
 
@@ -220,19 +223,19 @@ def _range_text(first: PortConfig | PortStatus, last: PortConfig | PortStatus) -
 
 
 def add_task_list_options(parser: argparse.ArgumentParser, more_filters: FilterKeys | None = None) -> None:
-    """Adds the options of a list of tasks."""
+    """Adds the options of the commands that list tasks: the usual list options, filters and ``--no-resolve``."""
     parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
     add_list_options(parser, no_trunc=True, filters={**_FILTERS, **(more_filters or {})})
 
 
 def read_task_filters(arguments: argparse.Namespace) -> tuple[list[Filter], Filters]:
-    """Returns the filters of a list of tasks: those for the manager, and those that the command must apply."""
+    """Parses a task list's ``--filter`` options into (filters for the manager, filters to apply locally)."""
     filters = read_filters(arguments)
     return take_for_manager(filters, "id", "node", "service", "stack", "desired-state"), filters
 
 
 def select_tasks(filters: Filters, tasks: Iterable[Task]) -> list[Task]:
-    """Applies the filters ``name`` and ``label`` as ``docker service ps`` does."""
+    """Returns the tasks that match the ``name`` and ``label`` filters, as in ``docker service ps``."""
     return [task for task in tasks if task_matches(filters, task, task.service_labels)]
 
 
@@ -243,9 +246,10 @@ def print_tasks(
     earlier: Iterable[Task] = (),
     services: Sequence[Service] = (),
 ) -> None:
-    """Prints the `task_rows`, after a row for each of the `services` that has a reconcile error.
+    """Prints a task list, in the format that the command's options select.
 
-    Such a service may have no tasks.
+    Each of the `services` that has a reconcile error gets its own row at the top, because such a service may have no
+    tasks. `earlier` has unlisted tasks, whose failures are shown in the rows of their replacements.
     """
     rows = task_rows(
         tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier, services=services

@@ -1,4 +1,4 @@
-"""Describes a team: as a row, as fields for scripts, and in words."""
+"""Formats a team for ``orch team ls|inspect``: as a table row, as fields for scripts, and as text."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ TEAMS: Final = Listing[TeamSummary](
 
 
 def team_document(summary: TeamSummary) -> dict[str, Any]:
-    """Returns the fields for ``--format``. A limit that is not set is None."""
+    """Returns a team's fields for ``orch team inspect --format``. A quota that is not set is None."""
     team = summary.team
     return {
         "Name": team.name,
@@ -75,7 +75,7 @@ def team_document(summary: TeamSummary) -> dict[str, Any]:
 
 
 def team_text(summary: TeamSummary) -> str:
-    """Says all that a team's members can do."""
+    """Returns the text of ``orch team inspect``: the team's members, stacks, permissions and quota."""
     return "\n".join(
         textwrap.fill(
             f"{label + ':':<{_MARGIN}}{text or 'none'}",

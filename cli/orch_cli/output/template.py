@@ -1,4 +1,4 @@
-"""The Go templates of ``--format``."""
+"""Parses and renders the Go templates of ``--format``, compatibly with Docker's."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ _ZERO_VALUES: Final[Mapping[str, object]] = {
 
 
 class Template:
-    """A parsed format. The constructor and `render` raise `UsageError` if it is invalid."""
+    """A parsed Go template from ``--format``.
+
+    The constructor and `render` raise `UsageError` if the template is invalid.
+    """
 
     def __init__(self, text: str) -> None:
         if text.rfind("{{") > text.rfind("}}"):
@@ -31,7 +34,11 @@ class Template:
             self._body = parse_template(text, lambda action: _check_functions(action.pipeline))
 
     def render(self, data: Mapping[str, Any], hidden: Mapping[str, Any] | None = None, *, header: bool = False) -> str:
-        """Renders an object or a table header. `hidden` holds extra fields that ``{{json .}}`` omits."""
+        """Renders the template with the fields of one object, and returns the text.
+
+        `hidden` has extra fields that the template can name, but that ``{{json .}}`` omits. With `header`, `data` holds
+        a table's column headers, which most template functions then leave unchanged.
+        """
         fields = {**(hidden or {}), **data}
 
         def follow(value: Any, names: list[str]) -> Any:

@@ -18,7 +18,10 @@ def _json(value: object) -> str:
 
 
 def _index(value: Any, *keys: Any) -> Any:
-    """Returns an item of nested lists and maps. As in Go's maps of strings, a missing key gives an empty string."""
+    """Implements the template function ``index``, which looks up keys in nested lists and maps.
+
+    As in Go's maps of strings, a missing key gives an empty string.
+    """
     for key in keys:
         value = (value or {}).get(key, "") if isinstance(key, str) else (value or [])[key]
     return value
@@ -73,7 +76,7 @@ FUNCTIONS: Final[Functions] = {
     "truncate": lambda text, length: text[:length],
     "upper": str.upper,
 }
-#: Table headers are not affected by the functions that a template applies to the values.
+#: The functions for rendering a table's header row. Those that would transform a value leave the header unchanged.
 HEADER_FUNCTIONS: Final[Functions] = {
     **FUNCTIONS,
     **dict.fromkeys(

@@ -30,14 +30,17 @@ _BAR_WIDTH: Final = 20
 
 
 def phase_name(transfer: ImageTransfer) -> str:
-    """Returns a verb such as ``pulling``, even for an unknown phase from a newer node."""
+    """Returns a transfer's phase as a verb such as ``pulling``, or ``transferring`` if it is unknown.
+
+    A newer node may report a phase that this client does not know.
+    """
     if not transfer.phase or transfer.phase not in ImageTransfer.Phase.values():
         return "transferring"
     return enum_word(ImageTransfer.Phase, transfer.phase)
 
 
 def describe_transfer(transfer: ImageTransfer) -> str:
-    """Returns a description such as ``pulling image from node-1, 120 of 416 MB``."""
+    """Describes a transfer's progress, such as ``pulling image from node-1, 120 of 416 MB``."""
     text = f"{phase_name(transfer)} {_subject(transfer)}"
     if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
         text += f" {_PREPOSITIONS.get(transfer.phase, 'from')} {transfer.peer}"
@@ -55,12 +58,12 @@ def _subject(transfer: ImageTransfer) -> str:
 
 
 def _is_data(transfer: ImageTransfer) -> bool:
-    """Returns whether a transfer is about a volume or a backup, unlike a pull or a push."""
+    """Returns whether a transfer moves a volume or a backup, rather than pulling or pushing an image."""
     return bool(transfer.volume or transfer.repository)
 
 
 def _unit_for(size_bytes: int) -> tuple[int, str]:
-    """Returns the size and name of the largest unit that leaves at least two digits."""
+    """Returns (bytes per unit, unit name) for the largest unit in which the size has at least two digits."""
     for scale, unit in _UNITS:
         if size_bytes >= 10 * scale:
             return scale, unit
@@ -68,9 +71,10 @@ def _unit_for(size_bytes: int) -> tuple[int, str]:
 
 
 class TransferDisplay:
-    """Prints messages and byte counts.
+    """Shows the progress of image, volume and backup transfers: messages and byte counts.
 
-    On a terminal, it redraws one line per node. Otherwise byte counts get a rare line, however many nodes there are.
+    On a terminal, it redraws one line of byte counts per node. Otherwise, it prints byte counts only occasionally, with
+    one rate limit for all nodes.
 
     Args:
         stream: the output stream.
@@ -88,7 +92,7 @@ class TransferDisplay:
         self._logged_s = 0.0
 
     def show(self, progress: TransferProgress) -> None:
-        """Shows a report from the client."""
+        """Shows a transfer's progress report, which contains byte counts, a message or a node's error."""
         if progress.is_last:
             self.finish(progress.node)
         if progress.counts is not None:
@@ -97,15 +101,15 @@ class TransferDisplay:
             self.message(format_error(f"node {progress.node}: {error.what}", error.why, error.advice))
         else:
             if not progress.node:
-                self._lines.pop("", None)  # the step that it counted is over
+                self._lines.pop("", None)  # A new message means that the step with the byte counts has ended.
             self.message(progress.message)
 
     def message(self, text: str) -> None:
-        """Prints a permanent line."""
+        """Prints a message that stays on the screen, above the progress lines that are redrawn."""
         self._write(text.rstrip("\n") + "\n")
 
     def update(self, transfer: ImageTransfer, node: str = "") -> None:
-        """Updates the byte counts. ``node`` distinguishes concurrent transfers."""
+        """Shows the latest byte counts of a transfer. `node` distinguishes concurrent transfers."""
         elapsed_s = time.monotonic() - self._started_s
         line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(elapsed_s)})"
         if self._stream.isatty():
@@ -137,7 +141,7 @@ class TransferDisplay:
 
 @contextmanager
 def transfer_display(*, quiet: bool = False, logs: bool = True) -> Iterator[Callable[[TransferProgress], None]]:
-    """Yields the function that shows a transfer on standard error, and removes its byte counts at the end."""
+    """Yields a callback that shows a transfer's progress on standard error, and erases its line at the end."""
     display = TransferDisplay(sys.stderr, quiet=quiet, logs=logs)
     try:
         yield display.show
@@ -146,7 +150,10 @@ def transfer_display(*, quiet: bool = False, logs: bool = True) -> Iterator[Call
 
 
 def print_volumes(verb: str, volumes: Iterable[TransferredVolume], *, may_have_diverged: bool = False) -> None:
-    """Says where volumes were written, and how to remove their old copies."""
+    """Prints where each volume was moved or imported to, and how to remove its old copy.
+
+    `may_have_diverged` adds a note that the old copy may have newer data.
+    """
     for volume in volumes:
         print(f"{verb} {volume.name} to {volume.target} ({format_size(volume.size_bytes)}).", flush=True)
         if volume.source and may_have_diverged:
@@ -165,7 +172,10 @@ def _print_old_copies(volume: TransferredVolume) -> None:
 
 
 def print_failed_over(volumes: Iterable[TransferredVolume], *, may_lose_writes: bool) -> None:
-    """Says from when the data is, and where later writes may be."""
+    """Prints the result of a failover: each volume's new node, and the time that its data is from.
+
+    With `may_lose_writes`, it also says how to save any later writes from the old node.
+    """
     for volume in volumes:
         if not volume.backup_time_unix_ms:
             print_volumes("Moved", [volume])
@@ -179,7 +189,10 @@ def print_failed_over(volumes: Iterable[TransferredVolume], *, may_lose_writes: 
 
 
 def print_restored(volumes: Sequence[TransferredVolume]) -> None:
-    """Says from when the restored data is, where the earlier data is, and how to return to it."""
+    """Prints the result of a volume restore: each volume's node, and the time of its backup.
+
+    It also says where the data from before the restore is kept, and how to return to it or delete it.
+    """
     for volume in volumes:
         moment = f"{format_time(volume.backup_time_unix_ms)}, {format_ago(volume.backup_time_unix_ms)}"
         size = format_size(volume.size_bytes)

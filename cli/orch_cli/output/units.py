@@ -25,7 +25,7 @@ def format_size(size_bytes: int) -> str:
     """Formats a size in decimal units with three significant digits, such as ``1.23MB``."""
     value = float(size_bytes)
     for unit in ("B", "kB", "MB", "GB"):
-        if value < 999.5:  # a larger one would be printed as 1e+03
+        if value < 999.5:  # A larger value would be printed as 1e+03.
             return f"{value:.3g}{unit}"
         value /= 1000
     return f"{value:.3g}TB" if value < 999.5 else f"{value:.0f}TB"

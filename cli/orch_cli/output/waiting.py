@@ -1,4 +1,4 @@
-"""What commands that wait for convergence share: options, the time limit, Ctrl-C and exit statuses."""
+"""Support for commands that wait for convergence: their options, timeout, Ctrl-C and exit statuses."""
 
 from __future__ import annotations
 
@@ -47,12 +47,15 @@ EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
 }
 UNREACHABLE_ADVICE: Final = "`orch node ls` shows the nodes; one that reconnects stops the tasks that it should not run"
 _REPORTED_CRASHES: Final = 10
-_LOG_LINES: Final = 50  # enough for the message above a stack trace of Node.js, with its list of modules
+_LOG_LINES: Final = 50  # Enough to reach the error message above a Node.js stack trace and its list of modules.
 _LOG_TIMEOUT_S: Final = 5.0
 
 
 def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services to converge") -> None:
-    """Adds the options that `Waiter` reads."""
+    """Adds ``--detach``, ``--timeout`` and ``--quiet`` to a command that waits. `Waiter` reads them.
+
+    `goal` says what the command waits for, for the help text.
+    """
     parser.add_argument("-d", "--detach", action="store_true", help=f"do not wait for {goal}")
     minutes = defaults.DEPLOY_TIMEOUT_MS // 60_000
     parser.add_argument("--timeout", default="", metavar="DURATION", help=f"how long to wait (default: {minutes}m)")
@@ -60,7 +63,9 @@ def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services 
 
 
 class Waiter:
-    """Times a command from its start, and shows its wait. Create it before anything changes.
+    """Waits for a command's change to converge, while showing progress and handling ``--timeout`` and Ctrl-C.
+
+    Create it before the command changes anything, because the timeout counts from its creation.
 
     Raises:
         UsageError: ``--timeout`` is not a valid duration.
@@ -82,27 +87,30 @@ class Waiter:
 
     @property
     def elapsed_s(self) -> float:
-        """The time since the command started."""
+        """The seconds since the command started, not counting the time spent at prompts."""
         return time.monotonic() - self._started_s
 
     @property
     def left_s(self) -> float:
-        """The time until ``--timeout``."""
+        """The seconds that are left before ``--timeout`` expires. It is negative after that."""
         return self.timeout_s + self._uncounted_s - self.elapsed_s
 
     def restart_timeout(self) -> None:
-        """Lets ``--timeout`` count from now, after work that may take any time, such as a build."""
+        """Restarts the ``--timeout`` countdown, after work that should not count, such as an image build."""
         self._uncounted_s = self.elapsed_s
 
     def ask(self, question: str, what: str, why: str, flags: str = "--yes") -> bool:
-        """Asks a question like `orch_cli.questions.ask`. The time until the answer does not count."""
+        """Asks the user for confirmation with `orch_cli.questions.ask`, and returns whether the answer is yes.
+
+        The time that the user takes to answer does not count towards the timeout.
+        """
         asked_s = time.monotonic()
         is_agreed = ask(question, what, why, flags)
         self._started_s += time.monotonic() - asked_s
         return is_agreed
 
     def on_notice(self, notice: orch.Notice) -> None:
-        """Prints a notice of the client, through the progress display if there is one."""
+        """Prints a notice from the client library, through the progress display if one is active."""
         if self._display is None:
             print_notice(notice)
         else:
@@ -111,7 +119,10 @@ class Waiter:
     async def follow(
         self, updates: AsyncGenerator[orch.Progress], stack: str = "", style: str = "auto"
     ) -> orch.Progress | None:
-        """Shows a wait in a ``--progress`` style. Returns its last value, or None after Ctrl-C."""
+        """Displays the progress `updates` of a wait in a ``--progress`` style, until the wait has an outcome.
+
+        Returns the final progress, or None if the user pressed Ctrl-C.
+        """
         display = make_progress("quiet" if self._arguments.quiet else style, stack, sys.stderr)
         self._display = display
 
@@ -140,7 +151,10 @@ class Waiter:
             await asyncio.gather(waiting, return_exceptions=True)
 
     async def wait_for_routes(self, cluster: orch.Client, changed: str | Sequence[Service]) -> int:
-        """Waits until the routes of a stack or of services answer, prints them, and returns the exit status."""
+        """Waits until the routes of a stack or of services answer, prints their URLs, and returns the exit status.
+
+        `changed` is the name of a stack, or a list of services.
+        """
         stack = changed if isinstance(changed, str) else ""
         where: Any = {"stack": changed} if isinstance(changed, str) else {"service": [each.id for each in changed]}
         if self._arguments.detach or self.is_interrupted:
@@ -168,14 +182,18 @@ class Waiter:
             playground = playground_name(target) if isinstance(target, str) else ""
             is_forwarded = bool(playground) and forwards_routes(playground)
             for line in url_lines(report, stack, is_playground=bool(playground), is_forwarded=is_forwarded):
-                # The output of a command for services is their name or ID, which scripts read.
+                # For service commands, the URLs go to standard error, because scripts read the service's name or ID
+                # from standard output.
                 print(line, file=sys.stdout if stack else sys.stderr, flush=True)
         return explain_routes(report)
 
     async def wait_for_services(
         self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False, scaling: bool = False
     ) -> int:
-        """Waits for convergence unless detached, and returns a deploy's exit status."""
+        """Waits for changed services to converge, showing progress, and returns the command's exit status.
+
+        With ``--detach``, it returns at once. The exit statuses are those of ``orch deploy``.
+        """
         if not services:
             return EXIT_OK
         updates = cluster.services.wait(
@@ -199,15 +217,18 @@ class Waiter:
         *,
         advice: str = "",
     ) -> int:
-        """Shows a wait unless detached, explains a failure, and returns a deploy's exit status.
+        """Shows progress until an operation such as a drain ends, and returns the command's exit status.
+
+        A failure is explained on standard error, and the exit statuses are those of ``orch deploy``. With ``--detach``,
+        it returns at once.
 
         Args:
-            cluster: provides the output of failed tasks.
-            updates: the wait.
+            cluster: the client, used to fetch the output of failed tasks.
+            updates: the operation's progress reports.
             subject: what is awaited, such as "the drain of node-2".
-            command: the command that lists the tasks concerned.
+            command: the command that lists the tasks concerned, which messages suggest.
             stack: the prefix to omit from the names of services.
-            advice: what to do after a failure, if not the usual.
+            advice: what to do after a failure, instead of the default advice.
         """
         if self._arguments.detach:
             return EXIT_OK
@@ -231,7 +252,11 @@ class Waiter:
 
 
 async def print_details(cluster: orch.Client, progress: orch.Progress) -> None:
-    """Points out crashes and tasks whose end is not known, and prints the last output of failed tasks."""
+    """Prints the warnings and the last output of failed tasks, once a wait for convergence has ended.
+
+    The warnings cover crashes, tasks whose exit status is not known yet, and updates that had to stop old tasks first.
+    It also names the canaries that await promotion.
+    """
     if names := ", ".join(service.name for service in progress.services if service.unfinished):
         warn(f"still running, so the exit status is not known: {names}")
         note(

@@ -1,1 +1,1 @@
-"""The flags of ``orch service create`` and ``update``, which edit a spec in Docker's format."""
+"""The flags of ``orch service create|update``, which edit a service's spec in Docker's JSON format."""

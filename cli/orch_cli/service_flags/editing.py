@@ -1,7 +1,8 @@
-"""Adds the table's flags to a parser, and applies them to a service spec.
+"""Adds the flags of ``orch service create|update`` to a parser, and applies them to a service spec.
 
-The flags must mean what Docker's do. So they edit the service in Docker's format, and the result is read like a request
-from Docker's client, which keeps all that the format cannot express. The flags that Docker lacks are applied last.
+The flags must behave exactly like Docker's. They therefore edit the service in Docker's JSON format, and the result is
+converted back like a request from Docker's client, which preserves the settings that this format cannot express. The
+flags that Docker lacks are applied last, directly to the spec.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ from orch_proto.types_pb2 import SecretVariable
 
 
 def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[ServiceFlag]:
-    """Yields a command's flags. Removals come first, so that one update can replace an item."""
+    """Yields the flags that ``orch service create`` or ``update`` has, as `command` selects.
+
+    For an update, a repeatable flag becomes ``--NAME-rm`` and ``--NAME-add``. The removal comes first, so that one
+    update can replace an item.
+    """
     for flag in table:
         if command == "update" and flag.type.collection and not flag.commands:
             name = flag.long_name
@@ -39,7 +44,7 @@ def _flags_of(command: str, table: Sequence[ServiceFlag] = FLAGS) -> Iterator[Se
 
 
 def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
-    """Adds the arguments of ``create`` or ``update`` that describe the service."""
+    """Adds the arguments that describe the service to the parser of ``orch service create`` or ``update``."""
     flags = list(_flags_of(command, (*FLAGS, *EXTENSION_FLAGS)))
     sections = {
         heading: parser.add_argument_group(heading) for heading in dict.fromkeys(flag.section for flag in flags)
@@ -78,7 +83,9 @@ def given_flags(arguments: argparse.Namespace) -> dict[str, Any]:
 def build_spec(
     arguments: argparse.Namespace, stored: ServiceSpec | None = None, networks: Sequence[Network] = ()
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns a new spec, or an updated copy of `stored`, and warnings about flags that have no effect.
+    """Builds a service spec from the flags of ``orch service create|update``, and returns (spec, warnings).
+
+    For an update, the flags are applied to a copy of `stored`. Most warnings are about flags that have no effect.
 
     Raises:
         UsageError: a value is invalid, or flags conflict.
@@ -111,12 +118,16 @@ def build_spec(
     if "--domainname" in given:  # Docker's format has no such field
         spec.task.container.domainname = given["--domainname"]
     if "--image" in given and "@" not in given["--image"]:
-        spec.task.container.image_digest = ""  # the tag may have moved
+        spec.task.container.image_digest = ""  # Resolve the tag again, because it may now point to another image.
     return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]
 
 
 def _take_secret_variables(given: dict[str, Any], stored: ContainerSpec) -> list[SecretVariable] | None:
-    """Returns the secret variables if the flags change them. Only the secrets that are files stay in `given`."""
+    """Applies the ``--secret*`` values that set or remove environment variables, and takes them out of `given`.
+
+    Only the values for secrets that are mounted as files stay in `given`. Returns the service's new list of secret
+    variables, or None if it is unchanged.
+    """
     edited = copy.deepcopy(stored)
     for name, edit in (("--secret-rm", remove_variables), ("--secret-add", add_variables), ("--secret", add_variables)):
         files = edit(edited, given.pop(name, ()))
@@ -126,7 +137,10 @@ def _take_secret_variables(given: dict[str, Any], stored: ContainerSpec) -> list
 
 
 def _use_network_names(document: JsonObject, given: dict[str, Any], networks: Sequence[Network]) -> None:
-    """Replaces IDs with names in the service and the flags, so that a flag finds an attachment by either."""
+    """Replaces network IDs with names in the service's document and in ``--network-add|rm``.
+
+    A flag can then refer to an attached network by either its name or its ID.
+    """
     names = {network.id: network.spec.annotations.name for network in (*networks, *LOCAL_NETWORKS.values())}
     for attachment in document["TaskTemplate"].get("Networks", []):
         attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
@@ -135,7 +149,10 @@ def _use_network_names(document: JsonObject, given: dict[str, Any], networks: Se
 
 
 def _network_name(text: str, names: Mapping[str, str]) -> str:
-    """Returns the name of the network with this ID, or else the text. `names` are keyed by ID."""
+    """Returns the name of the network whose ID or ID prefix is `text`, or else `text` itself.
+
+    `names` maps network IDs to names.
+    """
     found = [name for network_id, name in names.items() if is_id_of(text, network_id)]
     return found[0] if len(found) == 1 and text not in names.values() else text
 
@@ -150,7 +167,11 @@ def _initial_document(arguments: argparse.Namespace, stored: ServiceSpec | None)
 
 
 def _reconcile_capabilities(document: JsonObject, given: dict[str, Any]) -> None:
-    """Takes a requested capability off the opposite list, and skips one that is on its own list in any spelling."""
+    """Prepares ``--cap-add`` and ``--cap-drop``, so that no capability is listed twice or on both lists.
+
+    A capability that is being added is removed from the service's drop list, and vice versa. A capability that is
+    already on the right list, in any spelling, is removed from `given`.
+    """
     container = document["TaskTemplate"]["ContainerSpec"]
     for name, own, opposite in (
         ("--cap-add", "CapabilityAdd", "CapabilityDrop"),
@@ -163,7 +184,10 @@ def _reconcile_capabilities(document: JsonObject, given: dict[str, Any]) -> None
 
 
 def _reconcile_healthcheck(document: JsonObject, given: dict[str, Any], *, no_healthcheck: bool) -> None:
-    """Refuses flags that conflict, and disables the check or enables it again."""
+    """Applies ``--no-healthcheck``, or enables a disabled health check again if a ``--health-*`` flag is given.
+
+    Raises `UsageError` if the flags for the health check conflict.
+    """
     container, health = locate(document, f"{CONTAINER}.Healthcheck")
     kinds = [kind for kind in ("cmd", "http", "tcp") if given.get(f"--health-{kind}", "off") != "off"]
     if len(kinds) > 1:
@@ -178,7 +202,10 @@ def _reconcile_healthcheck(document: JsonObject, given: dict[str, Any], *, no_he
 
 
 def _apply(document: JsonObject, flag: ServiceFlag, given: Any) -> Iterator[str]:
-    """Applies a flag, and yields a warning for each removal that matches nothing."""
+    """Applies one flag's value to the service's document in Docker's format.
+
+    Yields a warning for each ``--NAME-rm`` value that matches nothing.
+    """
     parent, key = locate(document, flag.path)
     name = flag.long_name
     collection = flag.type.collection
@@ -209,7 +236,7 @@ def _without(items: Any, flag: ServiceFlag, text: str) -> Any:
 
 
 def _as_list(parsed: Any) -> list[Any]:
-    """One value can stand for several items, as a range of ports does."""
+    """Wraps a parsed flag value in a list, unless it already is a list, as for a range of ports."""
     return parsed if isinstance(parsed, list) else [parsed]
 
 
@@ -241,7 +268,11 @@ def _move_replicas(mode: JsonObject, *, is_new: bool) -> None:
 
 
 def _set_swap(spec: ServiceSpec, resources: JsonObject) -> Iterator[str]:
-    """Applies the swap fields, which are newer than the API version of the mapping. Yields warnings."""
+    """Copies ``--memory-swap`` from the document's `resources` to the spec's limits, and yields warnings.
+
+    The swap fields need this separate step, because they are newer than the Docker API version that the conversion
+    implements.
+    """
     limits = spec.task.resources.limits
     if (swap := resources.get("SwapBytes")) is not None:
         if not limits.memory_bytes:

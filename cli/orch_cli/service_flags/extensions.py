@@ -1,4 +1,7 @@
-"""The flags for orch's own settings and for GPUs. They change the spec itself, not Docker's form of it."""
+"""The service flags that Docker lacks: those for routes, other ``x-orch`` settings and GPUs.
+
+They change the spec directly, instead of its form in Docker's format.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,13 @@ _ROUTE_KEYS: Final = ", ".join(f"{name}={option.syntax.metavar}" for name, optio
 
 
 def _flag_of(setting: Setting) -> ServiceFlag:
-    text = setting.help.replace("`", "").replace("%", "%%")  # argparse takes it as a format string
+    text = setting.help.replace("`", "").replace("%", "%%")  # argparse treats the help as a format string.
     return ServiceFlag(
         " ".join(setting.flags), setting.name, FlagType(setting.syntax.metavar), text, section=_SETTINGS_SECTION
     )
 
 
-#: The path of each is its key in a stack file, without ``x-orch``.
+#: The flags that Docker lacks. The `path` of each flag is its key in a stack file, without ``x-orch``.
 EXTENSION_FLAGS: Final = (
     ServiceFlag(
         "--route",
@@ -60,7 +63,7 @@ EXTENSION_FLAGS: Final = (
 
 
 def apply_extension_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[str, Any]) -> Iterator[str]:
-    """Applies one of `EXTENSION_FLAGS`, and yields warnings."""
+    """Applies one of orch's own service flags (`EXTENSION_FLAGS`) to the spec, and yields warnings."""
     if flag.path in SETTINGS:
         yield from remove_label(spec, SETTINGS[flag.path], flag.names)
     texts = given[flag.names] if flag.type.collection else [given[flag.names]]
@@ -78,7 +81,10 @@ def apply_extension_flag(spec: ServiceSpec, flag: ServiceFlag, given: Mapping[st
 
 
 def remove_label(spec: ServiceSpec, setting: Setting, flag_name: str) -> Iterator[str]:
-    """Removes the label of a setting that a flag changes, since it would no longer be true. Yields a warning."""
+    """Removes the service label that expresses a setting, if there is one, and yields a warning about it.
+
+    This is needed when a flag changes that setting, because the label would then be out of date.
+    """
     label = setting.label_in(spec.annotations.labels)
     if label in spec.annotations.labels:
         del spec.annotations.labels[label]
@@ -86,14 +92,18 @@ def remove_label(spec: ServiceSpec, setting: Setting, flag_name: str) -> Iterato
 
 
 def _set_gpus(container: ContainerSpec, text: str) -> None:
-    """Replaces the requests for GPUs, and keeps those for other devices."""
+    """Replaces a container's GPU requests with the value of ``--gpus``, and keeps its other device requests."""
     requests = [*gpus(text), *(each for each in container.device_requests if not is_gpu(each.kind))]
     container.ClearField("device_requests")
     container.device_requests.extend(requests)
 
 
 def _edit_routes(spec: ServiceSpec, text: str, *, is_removal: bool) -> Iterator[str]:
-    """Adds, replaces or removes routes. To remove a host that has no route of its own is to remove all its paths."""
+    """Applies the value of ``--route``, ``--route-add`` or ``--route-rm`` to a spec, and yields warnings.
+
+    An added route replaces the route with the same host and path. Removing a bare host that has no route of its own
+    removes the routes of all its paths.
+    """
     routes = spec.endpoint.routes
     for route in parse_routes(text):
         found = [index for index, item in enumerate(routes) if route_name(item) == route_name(route)]
@@ -111,7 +121,11 @@ def _edit_routes(spec: ServiceSpec, text: str, *, is_removal: bool) -> Iterator[
 
 
 def _check_replacement(old: Route, new: Route) -> Iterator[str]:
-    """Warns of the options that only `old` has. Raises ValueError if one of them keeps clients out."""
+    """Yields a warning if replacing the route `old` with `new` drops some of its options.
+
+    Raises:
+        ValueError: a dropped option is an access rule, so the replacement would open the host to more clients.
+    """
     lost = [row for row in ROUTE_OPTIONS.values() if row.texts(old) and not row.texts(new)]
     words = ",".join(f"{row.name}={text}" for row in lost for text in row.texts(old))
     if closing := " and ".join(row.name for row in lost if row.closes_host):

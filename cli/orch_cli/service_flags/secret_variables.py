@@ -1,4 +1,7 @@
-"""The form ``NAME,type=env,target=VARIABLE`` of ``--secret``, which Docker's format has no field for."""
+"""Handles ``--secret NAME,type=env,target=VARIABLE``, which passes a secret as an environment variable.
+
+Docker's format has no field for this, so these values are applied directly to the spec.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from orch_proto.types_pb2 import SecretVariable
 
 
 def add_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str]:
-    """Adds or replaces the variables among the values of ``--secret``. Returns the other values, which are files."""
+    """Adds the ``--secret`` values that have ``type=env`` to a container's secret environment variables.
+
+    An existing variable with the same name is replaced. Returns the other values, which are secrets to mount as files.
+    """
     files = []
     for text in texts:
         if new := _parse(text):
@@ -22,7 +28,10 @@ def add_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str]:
 
 
 def remove_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str]:
-    """Removes the variables that the values of ``--secret-rm`` select. Returns the values that are left to apply."""
+    """Removes a container's secret environment variables that the ``--secret-rm`` values select.
+
+    Returns the values that must still be applied to the secrets that are mounted as files.
+    """
     left = []
     for text in texts:
         named = _parse(text) or SecretVariable(secret_name=text)
@@ -32,7 +41,7 @@ def remove_variables(container: ContainerSpec, texts: Iterable[str]) -> list[str
         if selects_nothing and not is_bare_name:
             raise UsageError(f"cannot remove {text}", "the service has no such variable", "see `orch service inspect`")
         is_file = any(text in (item.secret_name, item.secret_id) for item in container.secrets)
-        # A bare name removes the secret's files too. That step also warns about a name that selects nothing.
+        # A bare name also removes the secret's files. That later step also warns about a name that selects nothing.
         if is_file or selects_nothing:
             left.append(text)
         _store(container, kept)
@@ -49,7 +58,10 @@ def _store(container: ContainerSpec, items: list[SecretVariable]) -> None:
 
 
 def _parse(text: str) -> SecretVariable | None:
-    """Returns None for a file. As in Podman, the first field needs no key."""
+    """Parses a ``--secret`` value with ``type=env``, or returns None if the secret is to be mounted as a file.
+
+    As in Podman, the first field is the secret's name, and needs no ``source=``.
+    """
     fields = {}
     for field in text.split(","):
         key, _, value = field.rpartition("=")

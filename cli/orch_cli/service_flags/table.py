@@ -1,4 +1,4 @@
-"""The flags of ``docker service create`` and ``update``, and the fields that they set."""
+"""The table of Docker's flags for ``service create|update``, with the field of the spec that each sets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_cli.service_flags import values
 from orch_compose.syntax.short_forms import split_command
 from orch_support.units import parse_nano_cpus, parse_size_bytes
 
-#: The headings that `orch_cli.service_flags.extensions` also puts flags under.
+#: The headings in the help that are shared with the flags in `orch_cli.service_flags.extensions`.
 SERVICE_SECTION: Final = "service"
 NETWORK_SECTION: Final = "ports, routes and networks"
 HEALTH_SECTION: Final = "health check"
@@ -21,40 +21,44 @@ RESOURCES_SECTION: Final = "resources"
 
 
 class FlagType(NamedTuple):
-    """The syntax of a flag's value."""
+    """The type of a service flag's value: how it is parsed, and how repeated values are added and removed."""
 
-    #: Empty for a switch.
+    #: The placeholder for the value in the help, or empty for a Boolean flag.
     metavar: str
     parse: Callable[[Any], Any] = str
     #: `list` or `dict` if the flag can be repeated. For a list, `parse` returns one item or a list of them.
     collection: type | None = None
-    #: A new list item replaces existing items with the same identity.
+    #: Returns the key that identifies a list item. A new item replaces an existing item with the same key.
     identity: Callable[[Any], object] = lambda item: item
-    #: Whether the value of ``--NAME-rm`` selects an item. By default, it must be the item's identity or all of it.
+    #: Returns whether a value of ``--NAME-rm`` selects an item. If this is None, the value must be the item's identity
+    #: or describe the whole item.
     selects: Callable[[str, Any], bool] | None = None
     removal_metavar: str = "NAME"
 
 
 class ServiceFlag(NamedTuple):
-    """A flag. In ``update``, a repeatable one becomes ``--NAME-add`` and ``--NAME-rm``, unless it has `commands`."""
+    """A flag of ``orch service create|update``, and the `path` of the field that it sets in the spec.
+
+    In ``update``, a repeatable flag becomes ``--NAME-add`` and ``--NAME-rm``, unless `commands` is set.
+    """
 
     names: str
     path: str
     type: FlagType
     help: str
-    #: The commands that have the flag under exactly these names.
+    #: The commands that have the flag under exactly these names. If it is empty, both commands have the flag.
     commands: tuple[str, ...] = ()
     #: The heading that help lists the flag under.
     section: str = ""
 
     @property
     def long_name(self) -> str:
-        """The name with two hyphens."""
+        """The flag's long form, such as ``--env`` for ``-e --env``."""
         return self.names.split()[-1]
 
 
 def in_section(heading: str, *flags: ServiceFlag) -> list[ServiceFlag]:
-    """Returns the flags with their `ServiceFlag.section` set."""
+    """Returns copies of the flags that are listed under `heading` in the help."""
     return [flag._replace(section=heading) for flag in flags]
 
 
@@ -83,7 +87,11 @@ def _selects_mount(text: str, item: Any) -> bool:
 
 
 def _selects_port(text: str, item: Any) -> bool:
-    """Compares what is named. The protocol is TCP by default, so ``80`` selects every pair with the target 80/tcp."""
+    """Returns whether a value of ``--publish-rm`` selects a published port.
+
+    Only the parts that the value specifies are compared, except that the protocol defaults to TCP. So ``80`` selects
+    every published port whose target is 80/tcp.
+    """
     for named in values.ports(text):
         published_matches = named.get("PublishedPort", 0) in (0, item.get("PublishedPort", 0))
         mode_matches = "mode=" not in text.lower() or named["PublishMode"] == item["PublishMode"]
@@ -93,7 +101,10 @@ def _selects_port(text: str, item: Any) -> bool:
 
 
 def _selects_host(text: str, line: str) -> bool:
-    """A bare name selects its lines of /etc/hosts, whatever their address."""
+    """Returns whether a value of ``--host-rm`` selects a line of /etc/hosts.
+
+    A bare name selects all lines for that name, whatever their address.
+    """
     if ":" in text or "=" in text:
         return values.host(text) == line
     return text == line.split()[1]
@@ -194,7 +205,8 @@ def _rollout_flags(name: str, actions: str) -> tuple[ServiceFlag, ...]:
     )
 
 
-#: Flags are applied in this order. `editing` moves ``Mode.Replicas`` to the field of the service's mode.
+#: All of Docker's service flags, in the order in which they are applied. ``Mode.Replicas`` is a placeholder, which
+#: `editing` moves to the right field for the service's mode.
 FLAGS: Final = (
     *in_section(
         SERVICE_SECTION,

@@ -25,7 +25,7 @@ _MIN_ID_PREFIX: Final = 6
 
 
 def locate(document: JsonObject, path: str) -> tuple[JsonObject, str]:
-    """Returns the parent and the key of a dotted path. Missing parents are created."""
+    """Returns (parent object, last key) for a dotted path in a JSON document, creating missing parents."""
     *parents, key = path.split(".")
     for name in parents:
         document = document.setdefault(name, {})
@@ -33,7 +33,7 @@ def locate(document: JsonObject, path: str) -> tuple[JsonObject, str]:
 
 
 def is_id_of(text: str, object_id: str) -> bool:
-    """Returns whether a text is an ID, or enough of its start that it is not a misspelt name."""
+    """Returns whether `text` is the given ID, or a prefix of it that is too long to be a misspelt name."""
     return text == object_id or (len(text) >= _MIN_ID_PREFIX and object_id.startswith(text))
 
 
@@ -45,12 +45,12 @@ def integer(text: str) -> int:
 
 
 def duration_ns(text: str) -> int:
-    """Parses a duration such as ``1m30s``."""
+    """Parses a duration such as ``1m30s`` into nanoseconds."""
     return parse_duration_ms(text) * 1_000_000
 
 
 def pair(text: str) -> dict[str, str]:
-    """Parses ``NAME[=VALUE]``."""
+    """Parses ``NAME[=VALUE]`` into a dict with one entry. A missing value is empty."""
     name, _, value = text.partition("=")
     if not name:
         raise ValueError("the name is missing")
@@ -58,7 +58,10 @@ def pair(text: str) -> dict[str, str]:
 
 
 def variable(text: str) -> list[str]:
-    """Parses ``NAME=VALUE``. A bare name takes its value from the environment, and is skipped if it has none."""
+    """Parses the value of ``--env`` into a list with one ``NAME=VALUE`` entry, or with none.
+
+    A bare name takes its value from the environment, and gives an empty list if it is not set there.
+    """
     (name,) = pair(text)
     if name != text:
         return [text]
@@ -66,7 +69,7 @@ def variable(text: str) -> list[str]:
 
 
 def env_file(path: str) -> list[str]:
-    """Reads a file of variables."""
+    """Reads an ``--env-file``, and returns its variables as ``NAME=VALUE`` entries."""
     try:
         found = parse_raw_env_file(decode(Path(path).read_bytes()), {})
     except OSError as error:
@@ -80,7 +83,7 @@ def env_file(path: str) -> list[str]:
 
 
 def capability(text: str) -> str:
-    """Returns the canonical name of a capability."""
+    """Returns the canonical name of a Linux capability, such as ``CAP_NET_ADMIN`` for ``net_admin``."""
     name = capability_name(text)
     return name if name == "ALL" else f"CAP_{name}"
 
@@ -91,14 +94,17 @@ def host(text: str) -> str:
 
 
 def ulimit(text: str) -> JsonObject:
-    """Parses ``NAME=SOFT[:HARD]``."""
+    """Parses the value of ``--ulimit``, ``NAME=SOFT[:HARD]``. The hard limit defaults to the soft limit."""
     name, _, limits = text.partition("=")
     soft, _, hard = limits.partition(":")
     return {"Name": name, "Soft": integer(soft), "Hard": integer(hard or soft)}
 
 
 def gpus(text: str) -> list[DeviceRequest]:
-    """Parses ``all``, a count, or ``device=ID,ID``. The count 0 asks for nothing."""
+    """Parses the value of ``--gpus`` (``all``, a count or ``device=ID,ID``) into device requests.
+
+    A count of 0 gives no requests.
+    """
     name, _, ids = text.strip('"').partition("=")
     if name == "device" and ids:
         return parse_request("", ids=ids.split(","))
@@ -111,18 +117,21 @@ def gpus(text: str) -> list[DeviceRequest]:
 
 
 def generic_resource(text: str) -> JsonObject:
-    """Parses ``KIND=COUNT``."""
+    """Parses the value of ``--generic-resource``, ``KIND=COUNT``, into Docker's JSON for the resource."""
     kind, _, count = text.partition("=")
     return {"DiscreteResourceSpec": {"Kind": kind, "Value": integer(count)}}
 
 
 def preference(text: str) -> JsonObject:
-    """Parses ``spread=LABEL``."""
+    """Parses the value of ``--placement-pref``, ``spread=LABEL``, into Docker's JSON for the preference."""
     return _long_syntax(text, {"spread": ("Spread.SpreadDescriptor", str)}, "spread")
 
 
 def ports(text: str) -> list[JsonObject]:
-    """Parses ``8080:80/tcp``, also with ranges, or ``published=8080,target=80``."""
+    """Parses the value of ``--publish`` into Docker's JSON for each port.
+
+    The value is ``8080:80/tcp``, optionally with ranges, or ``published=8080,target=80``.
+    """
     implied = {"Protocol": "tcp", "PublishMode": "ingress"}
     if "=" in text:
         return [implied | _long_syntax(text, _PORT, "target")]
@@ -136,12 +145,15 @@ def ports(text: str) -> list[JsonObject]:
 
 
 def network(text: str) -> JsonObject:
-    """Parses a name, or ``name=NAME,alias=ALIAS``."""
+    """Parses the value of ``--network``, a name or ``name=NAME,alias=ALIAS``, into Docker's JSON."""
     return _long_syntax(text, _NETWORK, "name") if "=" in text else {"Target": text}
 
 
 def file_reference(kind: str, text: str) -> JsonObject:
-    """Parses a name, or ``source=NAME,target=PATH``. `kind` is ``Secret`` or ``Config``."""
+    """Parses the value of ``--secret`` or ``--config`` into Docker's JSON for a reference to it.
+
+    The value is a name, or ``source=NAME,target=PATH``. `kind` is ``Secret`` or ``Config``.
+    """
     keys: _Keys = {"source src": (f"{kind}Name", str), **_FILE}
     item = _long_syntax(text if "=" in text else f"source={text}", keys, "source src")
     item.setdefault("File", {}).setdefault("Name", item[f"{kind}Name"])
@@ -149,7 +161,7 @@ def file_reference(kind: str, text: str) -> JsonObject:
 
 
 def mount(text: str) -> JsonObject:
-    """Parses ``type=TYPE,source=SOURCE,target=PATH``."""
+    """Parses the value of ``--mount``, such as ``type=TYPE,source=SOURCE,target=PATH``, into Docker's JSON."""
     item = {"Type": "volume"} | _long_syntax(text, _MOUNT, "target dst destination")
     for kind in ("bind", "volume", "tmpfs", "image"):
         if f"{kind.title()}Options" in item and item["Type"] != kind:
@@ -160,7 +172,11 @@ def mount(text: str) -> JsonObject:
 
 
 def _long_syntax(text: str, keys: _Keys, required: str) -> JsonObject:
-    """Parses ``KEY=VALUE`` fields, which are quoted as in CSV. Repeated lists and maps accumulate."""
+    """Parses a flag's long syntax, ``KEY=VALUE,KEY=VALUE``, into a JSON object.
+
+    Fields are quoted as in CSV. `keys` gives the path and the parser for each key, and `required` is the entry that
+    must be present. If a key for a list or map is repeated, its values accumulate.
+    """
     known = {name: entry for names, entry in keys.items() for name in names.split()}
     item: JsonObject = {}
     for field in next(csv.reader(text.splitlines()), []):

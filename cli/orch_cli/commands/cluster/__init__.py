@@ -1,1 +1,1 @@
-"""``orch cluster``."""
+"""The ``orch cluster`` commands, which create, join, configure and recover a cluster."""

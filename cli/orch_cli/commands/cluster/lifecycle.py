@@ -1,4 +1,4 @@
-"""``orch cluster init|join|info|leave``."""
+"""``orch cluster init|join|info|leave``: creates, joins, describes and leaves a cluster."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ def _info_lines(info: ClusterInfoResponse) -> list[tuple[str, str]]:
 
 
 def _ingress_lines(config: IngressConfig, eab_id: str) -> list[tuple[str, str]]:
-    """Returns the settings for routes that differ from the defaults."""
+    """Returns a (label, value) pair for each of the cluster's ingress settings that is not the default."""
     lines = (
         ("ACME server", config.acme_directory),
         ("ACME CA", "set with --acme-ca-file" if config.acme_ca_pem else ""),
@@ -190,11 +190,15 @@ async def _cluster_info(arguments: argparse.Namespace) -> ClusterInfoResponse:
 
 
 async def _docker_info(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Returns the fields of ``docker info``, also on a node without a manager. A remote host has only the cluster's."""
+    """Returns the document that ``docker info`` would show, for use in a ``--format`` template.
+
+    This also works on a node that runs no manager. For a remote host, whose daemon cannot be asked, the document
+    contains only the server's version and the fields about the cluster.
+    """
     try:
         async with orch.connect_daemon(arguments.host) as daemon:
             node = await daemon.info(with_host=True)
-    except orch.InvalidArgument:  # the host is remote
+    except orch.InvalidArgument:  # The host is remote, so only its manager can be asked.
         status = await _cluster_info(arguments)
         swarm = {"NodeID": status.node_id, **manager_fields(status)}
         return {"ServerVersion": engine_version(status.version), "Swarm": swarm}
@@ -226,7 +230,8 @@ def _managers(info: ClusterInfoResponse) -> str:
         text += f" ({unreachable} cannot be reached)"
     missing = info.managers_needed - (len(voters) - unreachable)
     if voters and missing > 0:
-        quorum = "" if info.datastore_type == "etcd" else "no quorum: "  # on etcd, managers form no quorum of their own
+        # With etcd, the managers form no quorum of their own.
+        quorum = "" if info.datastore_type == "etcd" else "no quorum: "
         return f"{text}, {quorum}{missing} more must return"
     if info.no_leader_for_ms:
         return f"{text}, no leader elected"

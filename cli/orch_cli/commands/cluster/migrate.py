@@ -1,4 +1,4 @@
-"""``orch cluster migrate``."""
+"""``orch cluster migrate``: moves the cluster state between the embedded datastore and etcd."""
 
 from __future__ import annotations
 

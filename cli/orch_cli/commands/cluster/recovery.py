@@ -1,4 +1,4 @@
-"""``orch cluster unlock|recover|restore`` and ``orch backup save``."""
+"""Commands for disaster recovery: ``orch cluster unlock|recover|restore`` and ``orch backup save``."""
 
 from __future__ import annotations
 
@@ -112,7 +112,8 @@ async def _run_save(arguments: argparse.Namespace) -> int:
         async with connect(arguments) as cluster:
             await cluster.cluster.backup(stream)
         size = f" ({stream.tell()} bytes)" if stream.seekable() else ""
-    say = note if arguments.file in ("-", "/dev/stdout") else print  # standard output may carry the backup
+    # Messages go to standard error if the backup goes to standard output.
+    say = note if arguments.file in ("-", "/dev/stdout") else print
     say(f"Saved the cluster state to {arguments.file}{size}.")
     say("The backup contains all secrets and cluster keys unencrypted. Store it securely.")
     return EXIT_OK
@@ -153,7 +154,10 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
 
 
 async def _print_reminders(arguments: argparse.Namespace) -> None:
-    """Prints what the restored state needs from a person."""
+    """Prints what the administrator still has to do after a cluster restore.
+
+    Depending on the restored state, that is to save the unlock key, start stopped services and resume backups.
+    """
     async with connect(arguments) as client:
         cluster = (await client.cluster.info()).cluster
         stopped = sorted(each.spec.annotations.name for each in await client.services.list() if is_stopped(each))
@@ -188,7 +192,11 @@ async def _restore_from_target(arguments: argparse.Namespace) -> int:
 
 
 async def _restore_state(arguments: argparse.Namespace) -> str:
-    """Restores the images and, unless an earlier attempt has done that, the state. Returns this node's ID."""
+    """Restores the images and the cluster state from the backup target, and returns this node's ID.
+
+    If an earlier attempt has already restored the state on this node, that state is kept and only the images are
+    restored.
+    """
     what = "cannot restore the cluster"
     at = parse_time(arguments.at)
     target = read_target(arguments.target, arguments)

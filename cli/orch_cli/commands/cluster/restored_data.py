@@ -1,6 +1,7 @@
-"""The second half of ``orch cluster restore --from``: brings back the volumes, and finds what stays missing.
+"""The second half of ``orch cluster restore --from``, which runs once the cluster state is restored.
 
-It acts only on what the cluster still lacks, so it can be repeated.
+It restores the volumes from their backups and reports the data that remains missing. It is idempotent, because it acts
+only on what the cluster still lacks.
 """
 
 from __future__ import annotations
@@ -22,18 +23,25 @@ from orch_proto.types_pb2 import MOUNT_TYPE_BIND, VOLUME_COPY_STATE_CURRENT, VOL
 
 
 class DataRestore:
-    """Completes the restore of a cluster whose manager runs on the node `node_id`."""
+    """Completes a cluster restore by restoring volumes and image tags, and lists what is still missing.
+
+    `node_id` is the node on which the restored manager runs.
+    """
 
     def __init__(self, cluster: orch.Client, node_id: str) -> None:
         self._cluster = cluster
         self._node_id = node_id
-        #: What should have come back and has not, one line each.
+        #: One message for each volume or image that should have been restored, but was not.
         self.failures: list[str] = []
-        #: What no backup contains.
+        #: One message for each thing that no backup contains, such as a bind mount or a volume without backups.
         self.gaps: list[str] = []
 
     async def run(self, *, keeps_nodes: bool) -> None:
-        """Prints each volume that it restores. With `keeps_nodes`, the other hosts still have their files."""
+        """Restores the image tags and the missing volumes, and fills `failures` and `gaps`.
+
+        Each restored volume is printed. `keeps_nodes` means that the old hosts survived with their files, so services
+        and standalone containers are not checked for what was lost with those hosts.
+        """
         services = await self._cluster.services.list()
         await self._name_images(services)
         await self._restore_volumes()
@@ -48,7 +56,11 @@ class DataRestore:
             self.gaps.append(f"container {name}: its files were on its node; remove it, and run it again")
 
     async def _name_images(self, services: Sequence[Service]) -> None:
-        """Gives the built images their names back, for the next deploy. The service that changed last decides."""
+        """Tags the restored images with the names that services use for them, so the next deploy finds them.
+
+        If several services use one name for different images, the most recently updated service wins. An image that no
+        node has is added to `failures`.
+        """
         for service in sorted(services, key=lambda each: -each.meta.updated_at_unix_ms):
             for source in all_images(service.spec.task.container):
                 name, image_id = source.image, source.image_digest
@@ -80,7 +92,10 @@ class DataRestore:
                 self.failures.append(f"volume {name}: {'; '.join(filter(None, (error.why, error.advice))) or error}")
 
     async def _absent_volumes(self) -> dict[str, LocalVolume]:
-        """Returns the lost volumes, and those of the manager that this host has replaced."""
+        """Returns the volumes whose data is missing after the cluster restore, by name.
+
+        These are the volumes whose node was removed, and the volumes of the old manager that this host has replaced.
+        """
         absent = {}
         for volume in await self._cluster.volumes.list():
             is_own = volume.node_id == self._node_id and volume.state == VOLUME_COPY_STATE_CURRENT
@@ -91,7 +106,7 @@ class DataRestore:
     async def _restore_volume(self, volume: LocalVolume) -> None:
         name = volume.name
         absent = await self._absent_volumes()
-        if name not in absent:  # it has come back with its group
+        if name not in absent:  # It was already restored together with another volume of its backup group.
             return
         backups = await self._cluster.backups.list(name)
         if not backups:

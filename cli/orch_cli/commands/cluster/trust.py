@@ -1,4 +1,4 @@
-"""``orch cluster token|ca``: join tokens and the root CA."""
+"""``orch cluster token|ca``: shows and rotates the join tokens and the cluster's root CA."""
 
 from __future__ import annotations
 

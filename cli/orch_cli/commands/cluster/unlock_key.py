@@ -1,4 +1,7 @@
-"""``orch cluster unlock-key``: the key that the managers of a locked cluster need to decrypt their state."""
+"""``orch cluster unlock-key``: shows or rotates the unlock key.
+
+In a cluster with autolock, a manager needs this key after a restart to decrypt its state.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ Store the key outside the cluster. Without it, the managers' data cannot be decr
 
 
 def print_unlock_key(key: str) -> None:
-    """Prints the key with instructions, or that the cluster is not locked if the key is empty."""
+    """Prints the unlock key with instructions. If the key is empty, says that the cluster is not locked."""
     print(_KEY_INSTRUCTIONS.format(key=key) if key else "The cluster is not locked: managers start without a key.")
 
 

@@ -127,7 +127,7 @@ def _proxy_settings(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def _ingress_settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Returns the fields of `IngressConfig` that the command sets."""
+    """Returns the ingress settings that the command line changes, keyed by their field in `IngressConfig`."""
     constraints = arguments.ingress_constraint
     with path_errors("read the ACME server's CA"):
         ca_pem = Path(arguments.acme_ca_file).read_bytes() if arguments.acme_ca_file else b""
@@ -147,13 +147,14 @@ def _eab_key(arguments: argparse.Namespace) -> str:
         advice = "give both --acme-eab-id and --acme-eab-key-file"
         raise UsageError("cannot update the cluster", "an external account has a key ID and a key", advice)
     key = read_text(arguments.acme_eab_key_file)
-    if problem := external_account_problem(arguments.acme_eab_id or "", key):  # before any other setting changes
+    # Validate the external account now, before any other setting is changed.
+    if problem := external_account_problem(arguments.acme_eab_id or "", key):
         raise UsageError("cannot update the cluster", problem, EXTERNAL_ACCOUNT_ADVICE)
     return key
 
 
 def _run_update(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
-    # Ctrl-C cannot interrupt a read once the event loop runs.
+    # Read the key before the event loop starts, because after that Ctrl-C cannot interrupt a blocking read.
     return _update(arguments, _eab_key(arguments))
 
 

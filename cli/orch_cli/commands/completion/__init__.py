@@ -15,5 +15,5 @@ CLUSTER_KINDS: Final = (
     "user",
     "volume",
 )
-#: The kinds of objects whose names complete.
+#: The kinds of objects whose names the shell can complete.
 KINDS: Final = (*CLUSTER_KINDS, "context")

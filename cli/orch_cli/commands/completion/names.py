@@ -20,7 +20,7 @@ from orch_model.templates.placeholders import slot_name
 from orch_support.errors import ExplainedError
 
 _TIMEOUT_S: Final = 2
-#: Bash inserts a name without quotes, so only names that mean nothing to a shell are offered.
+#: Matches names without shell metacharacters. Only these are offered, because bash inserts a name without quotes.
 _PLAIN_NAME: Final = re.compile(r"\w[\w.@-]*", re.ASCII)
 
 
@@ -30,8 +30,11 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    """Prints one name per line. A failure prints nothing, because the user is in the middle of a line."""
-    with suppress(ExplainedError, OSError):  # includes TimeoutError
+    """Prints the names of the objects of the requested kinds, one per line, for shell completion.
+
+    Errors are not printed, because the user is in the middle of typing a command.
+    """
+    with suppress(ExplainedError, OSError):  # OSError includes TimeoutError.
         async with asyncio.timeout(_TIMEOUT_S):
             names = await _list(arguments.kinds.split(","), arguments.line[1:])
         for name in sorted(filter(_PLAIN_NAME.fullmatch, names)):
@@ -44,7 +47,8 @@ async def _list(kinds: list[str], words: list[str]) -> set[str]:
     if kinds == ["context"]:
         return {"default", *orch.ContextStore().names()}
     options, _ = parse_global_options(words)
-    os.environ.update(SSH_ASKPASS_REQUIRE="force", SSH_ASKPASS="false")  # ssh must not prompt in the middle of a line
+    # Keep ssh from prompting while the user is typing a command.
+    os.environ.update(SSH_ASKPASS_REQUIRE="force", SSH_ASKPASS="false")
     # Stale reads need no leader, so names also complete while the user repairs a cluster.
     async with orch.connect(options.host, stale=True, on_notice=lambda _: None) as cluster:
         return {name for kind in kinds if kind in CLUSTER_KINDS for name in await _names(cluster, kind)}

@@ -1,7 +1,8 @@
-"""``orch completion bash``, ``zsh`` and ``fish``.
+"""``orch completion bash|zsh|fish``: prints the completion script for a shell.
 
-shtab generates the scripts, which list every command and flag and so complete them without starting Python. The files
-beside this module add the lookup of names, and the forms of options that shtab does not know.
+The shtab library generates the scripts. They list every command and flag, so they complete these without starting
+Python. The shell files beside this module add the lookup of object names, and the option syntax that shtab does not
+support.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from orch_cli.dispatch import describe_commands
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 
-#: Kinds for the arguments whose metavar does not tell, by command and by flag or metavar.
+#: What to complete for the arguments whose metavar does not reveal it, keyed by (command, flag or metavar). An empty
+#: string completes nothing.
 _EXCEPTIONS: Final = {
     ("cluster init", "--default-addr-pool"): "",
     ("image build", "--network"): "",
@@ -30,7 +32,11 @@ _EXCEPTIONS: Final = {
 
 
 def _kinds(group: str, command: str, action: argparse.Action) -> str:
-    """Returns what an argument completes to: ``file``, ``directory`` or kinds of objects, separated by commas."""
+    """Returns what the shell should offer for a command's argument, usually inferred from its metavar.
+
+    The result is a comma-separated list of ``file``, ``directory`` and kinds of objects, such as ``service,task``. It
+    is empty if there is nothing to offer.
+    """
     metavar = str(action.metavar or action.dest)
     flag = next((name for name in action.option_strings if name.startswith("--")), "")
     exception = _EXCEPTIONS.get((f"{group} {command}", flag or metavar))
@@ -39,20 +45,24 @@ def _kinds(group: str, command: str, action: argparse.Action) -> str:
     if action.nargs == 0 or group == "playground":  # a playground's nodes are not those of the selected cluster
         return ""
     words = [part.partition("=")[0].lower() for part in metavar.split("|")]
-    if words[0] == "name" and flag:  # as in --secret-add NAME
+    if words[0] == "name" and flag:  # The flag gives the kind, as in --secret-add NAME.
         words = [flag.removeprefix("--").removesuffix("-add").removesuffix("-rm")]
-    elif words[0] == "name" and command not in ("create", "import"):  # as in secret rm NAME
+    elif words[0] == "name" and command not in ("create", "import"):  # The group gives the kind, as in secret rm NAME.
         words = [group]
-    if group != "user" and "user" in words:  # elsewhere, it is a user of a container or a registry
+    if group != "user" and "user" in words:  # Outside `orch user`, USER means a user of a container or a registry.
         return ""
     return ",".join(word for word in words if word in (*KINDS, "file", "directory"))
 
 
 def _completer(kinds: str) -> Any:
-    """Returns shtab's description of how each shell completes the kinds."""
+    """Returns the settings that tell shtab how each shell completes an argument.
+
+    `kinds` is ``file``, ``directory`` or a comma-separated list of kinds of objects.
+    """
     if kinds in ("file", "directory"):
         return shtab.CHOICE_FUNCTIONS[kinds]
-    # In bash, shtab passes no arguments of ours, and expects file names from a function with "_file" in its name.
+    # In bash, shtab cannot pass our arguments to a completion function, so each list of kinds gets its own function.
+    # shtab expects file names from a function that has "_file" in its name.
     function = f"_orch_{kinds.replace(',', '_')}"
     return {
         "bash": function,
@@ -73,15 +83,18 @@ def _script(shell: str) -> str:
     additions = resources.files(__package__).joinpath(f"orch.{shell}").read_text("utf-8")
     if shell != "zsh":
         return f"{shtab.complete(root, shell)}\n\n{additions}"
-    # This script ends by completing, so nothing can follow it. "(*):" would match only the first of several names.
+    # The zsh script ends by running the completion, so our additions must come first, as its preamble. shtab's "(*):"
+    # is replaced because it would match only the first of several names.
     return re.sub(r'"\(\*\)::?', '"*:', shtab.complete(root, shell, preamble=additions))
 
 
 def _adapt_to_zsh(action: argparse.Action) -> None:
     if action.option_strings and isinstance(action.metavar, str):
-        action.metavar = action.metavar.replace(":", r"\:")  # zsh would run the rest as a command
+        # zsh would run the text after an unescaped colon as a command.
+        action.metavar = action.metavar.replace(":", r"\:")
     elif not action.option_strings and not action.choices:
-        vars(action).setdefault("complete", {"zsh": "()"})  # without an action, zsh lists flags but inserts none
+        # If a positional argument has no completion action, zsh lists the flags but inserts none.
+        vars(action).setdefault("complete", {"zsh": "()"})
 
 
 def _handler(shell: str, usage: str) -> CommandHandler:

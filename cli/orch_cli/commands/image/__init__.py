@@ -1,1 +1,1 @@
-"""``orch image`` and ``orch builder``."""
+"""The ``orch image`` and ``orch builder`` commands, which manage images and the build cache."""

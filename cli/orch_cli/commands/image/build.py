@@ -66,7 +66,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
-    # Ctrl-C cannot interrupt a read of standard input once the event loop runs.
+    # Read standard input before the event loop starts, because after that Ctrl-C cannot interrupt a blocking read.
     return _build(arguments, build_spec(arguments))
 
 
@@ -76,7 +76,7 @@ async def _build(arguments: argparse.Namespace, build: orch.Build) -> int:
         if result is None:
             async with connect(arguments) as cluster:
                 result = await cluster.images.build(build, node=arguments.node, on_event=show)
-    # The image of one platform does not stand for all of them.
+    # A multi-platform build is identified by its digest, because an image ID covers only one platform.
     identifier = result.digest if len(build.platforms) > 1 else result.image_id
     print(identifier)
     if arguments.iidfile:
@@ -86,7 +86,7 @@ async def _build(arguments: argparse.Namespace, build: orch.Build) -> int:
 
 
 def build_spec(arguments: argparse.Namespace) -> orch.Build:
-    """Returns the build that the arguments describe.
+    """Converts the arguments of ``orch build`` into a build request, reading its secrets and standard input.
 
     Raises:
         CliError: an input file cannot be read.
@@ -177,7 +177,11 @@ def _named(name: str, value: str) -> str:
 
 
 def _dockerfile(path: str, context: str) -> tuple[str, str]:
-    """Returns the Dockerfile's path and inline text. As in Docker, the working directory is searched first."""
+    """Resolves ``--file`` to (absolute path of the Dockerfile, text of a Dockerfile on standard input).
+
+    At most one of the two is set. As in Docker, a relative path is looked up in the working directory first, and then
+    in the build context.
+    """
     if not path:
         return "", ""
     if path == "-":
@@ -200,7 +204,7 @@ def _standard_input() -> str:
 
 
 def _secrets(values: list[str]) -> dict[str, bytes]:
-    """Reads the data of each ``--secret``, by ID."""
+    """Reads each build secret (``--secret``) from its file or variable, and returns the data by secret ID."""
     result = {}
     for text in values:
         options = split_pairs(text.split(","))

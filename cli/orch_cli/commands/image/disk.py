@@ -94,7 +94,8 @@ async def _run_df(arguments: argparse.Namespace) -> int:
         rows += USAGES.rows(_NodeUsage(node.hostname or node.node_id, usage) for usage in node.value.usages)
         disks += _DISKS.rows(_disks(node.hostname or node.node_id, node.value.disks))
     print_listing(USAGES, rows, arguments)
-    if disks and arguments.format == "table" and not arguments.quiet:  # scripts expect one kind of row
+    # The second table is only for people, because scripts expect one kind of row.
+    if disks and arguments.format == "table" and not arguments.quiet:
         print()
         print_listing(_DISKS, disks, arguments)
     return EXIT_OK
@@ -102,13 +103,15 @@ async def _run_df(arguments: argparse.Namespace) -> int:
 
 def _configure_prune(parser: argparse.ArgumentParser, all_help: str) -> None:
     parser.add_argument("-a", "--all", action="store_true", help=all_help)
-    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)  # Docker's, to skip its question
+    # Accepted for compatibility with Docker, where it skips the confirmation prompt.
+    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
     add_prune_filter_option(parser, PRUNE_FILTERS)
     add_node_filter(parser)
 
 
 def _configure_prune_cache(parser: argparse.ArgumentParser) -> None:
-    # Docker's options. The first two change nothing here, and `_run_prune` explains why it refuses the third.
+    # These options exist for compatibility with Docker. --all and --force have no effect, and `_run_prune` refuses
+    # --filter with an explanation.
     parser.add_argument("-a", "--all", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--filter", action="append", default=[], help=argparse.SUPPRESS)
@@ -116,7 +119,10 @@ def _configure_prune_cache(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace, *, images: bool = False, cache: bool = False) -> int:
-    """Prunes one node or all ready nodes, and prints what was removed."""
+    """Removes unused images, the build cache or both, and prints what was removed.
+
+    It prunes the node given with ``--node``, or else all ready nodes.
+    """
     if cache and arguments.filter:
         why = "the build cache cannot be filtered"
         if not images:

@@ -42,7 +42,11 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 
 
 def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_trunc: bool) -> list[dict[str, str]]:
-    """Returns a row per history entry, newest first. Layers without an entry are shown as ``<missing>``."""
+    """Returns the rows of ``orch image history``: one for each build step of the image, newest first.
+
+    `config` is the image's OCI configuration, and `layer_bytes` has the size of each layer. A layer without a history
+    entry is shown as ``<missing>``.
+    """
     return _HISTORY_COLUMNS.rows(history_documents(config, layer_bytes), no_trunc=no_trunc)
 
 

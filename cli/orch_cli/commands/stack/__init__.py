@@ -1,1 +1,1 @@
-"""``orch stack``."""
+"""The ``orch stack`` commands, which deploy, inspect, roll back and remove stacks."""

@@ -46,13 +46,17 @@ def _print_manifests(arguments: argparse.Namespace) -> int:
     manifests = translate(loaded)
     if not arguments.quiet:
         print(manifests.to_yaml(), end="", flush=True)
-    if arguments.quiet or not sys.stdout.isatty():  # Otherwise they are on the screen, as comments.
+    # On a terminal, the remarks are already visible as comments in the manifests.
+    if arguments.quiet or not sys.stdout.isatty():
         sys.stderr.writelines(f"{line}\n" for line in manifests.remarks())
     return EXIT_OK
 
 
 def _escape(value: Any) -> Any:
-    """Doubles dollar signs, so that the output can be read again."""
+    """Escapes ``$`` as ``$$`` in all string values of a stack file's content.
+
+    The printed file can then be loaded again without being interpolated a second time.
+    """
     if isinstance(value, str):
         return value.replace("$", "$$")
     if isinstance(value, list):

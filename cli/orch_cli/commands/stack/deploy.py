@@ -1,4 +1,4 @@
-"""``orch deploy``, ``orch stack rollback`` and ``orch plan``."""
+"""``orch deploy``, ``orch stack rollback`` and ``orch plan``: applies or previews a stack's release."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_grant_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that let a stack have root-equivalent privileges without a question."""
+    """Adds ``--grant`` and ``--yes``, which grant a stack root-equivalent privileges without a prompt."""
     parser.add_argument(
         "--grant", action="store_true", help="grant the root-equivalent privileges that the stack needs, without asking"
     )
@@ -86,7 +86,7 @@ def _configure_rollback(parser: argparse.ArgumentParser) -> None:
 
 
 def add_rollback_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `run_rollback` reads."""
+    """Adds the options of a stack rollback, such as ``--to``, which `run_rollback` reads."""
     parser.add_argument(
         "--to",
         type=release_number,
@@ -112,7 +112,8 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--build", action="store_true", help="assume that images are rebuilt, as with `orch deploy --build`"
     )
-    parser.add_argument("-y", "--yes", "--grant", action="store_true", help=argparse.SUPPRESS)  # a plan never asks
+    # Accepted as for a deploy, but ignored, because a plan never prompts.
+    parser.add_argument("-y", "--yes", "--grant", action="store_true", help=argparse.SUPPRESS)
     add_json_option(parser)
 
 
@@ -124,7 +125,7 @@ def _load(arguments: argparse.Namespace) -> orch.LoadedStack:
 
 
 def _options(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Returns the keywords that deploying and planning share."""
+    """Returns the keyword arguments that the client's `stacks.deploy` and `stacks.plan` both take."""
     return {
         "prune": arguments.prune,
         "build": arguments.build,
@@ -158,7 +159,8 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         if stack.builds or deployment.is_atomic:
             waiter.restart_timeout()
         status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
-        if status == EXIT_OK:  # a rollback would bring no certificate, so --atomic does not apply
+        # --atomic does not cover the wait for routes, because a rollback would not bring a missing certificate.
+        if status == EXIT_OK:
             return await waiter.wait_for_routes(cluster, name)
         return await _after_failure(cluster, deployment, arguments, status)
 
@@ -166,14 +168,18 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
 async def _after_failure(
     cluster: orch.Client, deployment: orch.Deployment, arguments: argparse.Namespace, status: int
 ) -> int:
-    """Follows the rollback of an atomic deploy, or else says what runs now. Returns the exit status."""
+    """Handles a deploy that has failed, and returns the command's exit status.
+
+    For an ``--atomic`` deploy, it waits for the automatic rollback. Otherwise, it prints which revisions run now and
+    how to roll back.
+    """
     if not deployment.last_successful_release:
         if arguments.atomic:
             note(f"Stack {deployment.name} is not rolled back: it has no earlier successful release")
         return status
     rollback = await cluster.stacks.atomic_rollback(deployment) if deployment.is_atomic else None
     if rollback:
-        # A rollback that fails too leaves the stack broken, which scripts must be able to tell.
+        # If the rollback also fails, the stack is left broken, so scripts get a different exit status.
         failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments)
         return EXIT_ERROR if failed else EXIT_ROLLED_BACK
     for line in mixed_stack_lines(deployment, await cluster.stacks.service_revisions(deployment)):
@@ -185,7 +191,7 @@ async def _after_failure(
 
 
 async def run_rollback(arguments: argparse.Namespace) -> int:
-    """Deploys a release from the stack's history and waits for it to converge."""
+    """Rolls a stack back to an earlier release, waits for it to converge, and returns the exit status."""
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
         confirm = None if arguments.grant or arguments.yes else partial(_confirm, arguments.stack, waiter)
@@ -213,7 +219,10 @@ async def _roll_back(
 async def _follow(
     cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace, *, prune: bool
 ) -> int:
-    """Prints what a deploy changes, waits for it unless detached, and returns the exit status."""
+    """Prints a deploy's changes, waits for the stack to converge, and prints the result.
+
+    Returns the exit status. With ``--detach``, it does not wait.
+    """
     name = deployment.name
     warn(*deployment.warnings)
     print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
@@ -232,7 +241,7 @@ async def _follow(
         _explain(progress, deployment, waiter.timeout_s)
     elif any(service.is_stopped for service in progress.services):
         note(f"Stopped services stay stopped. `orch stack start {name}` runs them with this release.")
-    elif prune and not progress.awaiting_promotion:  # pruned services stay until the release has succeeded
+    elif prune and not progress.awaiting_promotion:  # Pruned services are only removed once the release has succeeded.
         left = await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)
         if left:
             warn(f"still in use, and will be removed later: {', '.join(left)}")
@@ -240,7 +249,7 @@ async def _follow(
 
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
-    """Asks whether to grant root-equivalent privileges on a node."""
+    """Asks the user whether to grant a stack's root-equivalent privileges, and returns the answer."""
     listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
     lines = [f"Stack {stack} asks for privileges with which it can take over a node:", *grant_lines(grants)]
     why = f"it asks for root-equivalent privileges: {listed}"
@@ -250,7 +259,11 @@ def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
 def _summarised(
     progress: orch.Progress, deployment: orch.Deployment
 ) -> tuple[Sequence[orch.ServiceProgress], Sequence[orch.ServiceProgress]]:
-    """Returns the services for the table, and those whose ports are shown. A log gets only what is news."""
+    """Selects the services for a deploy's summary: (those in the table, those whose ports are printed).
+
+    A terminal shows all services. Other output, such as a CI log, shows only the services that changed or did not
+    converge, and its table also omits those that converged without restarts.
+    """
     if sys.stdout.isatty():
         return progress.services, progress.services
     changes = (change for change in deployment.changes if change.kind == OBJECT_KIND_SERVICE)
@@ -293,7 +306,7 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
 
 
 def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: float) -> None:
-    """Prints why a deploy failed."""
+    """Prints to standard error why a deploy did not converge, and what the user can do next."""
     stack = deployment.name
     what = f"the stack {stack} has not converged"
     advice = f"`orch status {stack}` shows what is wrong, and `orch stack ps {stack} --no-trunc` every task"
@@ -305,7 +318,7 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
         advice = f"the deploy continues; {advice}"
     elif progress.outcome is orch.Outcome.ROLLED_BACK:
         what = f"the update of the stack {stack} did not succeed"
-        if deployment.is_atomic:  # after the rollback, `orch status` finds nothing wrong
+        if deployment.is_atomic:  # After the rollback, `orch status` would find nothing wrong.
             advice = f"`orch stack history {stack}` records the failure"
         advice += "; correct the file and deploy again"
     elif progress.outcome is orch.Outcome.UNPLACEABLE:
@@ -321,7 +334,10 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
 
 
 async def run_plan(arguments: argparse.Namespace) -> int:
-    """Shows what a deploy would change. The exit status is 0 for no changes, 1 for changes and 255 for an error."""
+    """Runs ``orch plan``, which prints what a deploy would change without applying it.
+
+    The exit status is 0 for no changes, 1 for changes and 255 for an error.
+    """
     stack = _load(arguments)
     async with connect(arguments) as cluster:
         response = await cluster.stacks.plan(stack, **_options(arguments))

@@ -1,4 +1,4 @@
-"""``orch stack history`` and ``orch stack diff``."""
+"""``orch stack history|diff``: lists the releases of a stack, and compares two of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_cli.output.releases import history_rows
 
 
 def release_number(text: str) -> int:
-    """Parses the number of a stack's release."""
+    """Parses a command-line argument as the number of a stack's release, which is a positive integer."""
     if not (text.isascii() and text.isdigit() and 0 < int(text) < 2**32):
         raise argparse.ArgumentTypeError(f"{text!r} is not a release number; orch stack history lists them")
     return int(text)

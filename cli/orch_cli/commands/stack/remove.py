@@ -44,7 +44,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_down(arguments: argparse.Namespace) -> int:
-    if "" in arguments.stacks:  # an unset variable in a script must not select the stack of the current directory
+    if "" in arguments.stacks:  # An unset variable in a script must not select the stack of the current directory.
         raise UsageError("nothing was removed", "the name of the stack is empty", "`orch ls` lists the stacks")
     arguments.stacks = [stack_name(arguments, word) for word in arguments.stacks or [""]]
     return await _run_rm(arguments)
@@ -75,7 +75,16 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 async def _agree_on_volumes(
     cluster: orch.Client, stacks: Sequence[str], waiter: Waiter, *, is_agreed: bool
 ) -> dict[str, list[StackVolume]]:
-    """Lists the volumes of the stacks, and returns them once the user has agreed."""
+    """Prints the volumes of the stacks to be removed, and asks the user to confirm their deletion.
+
+    `is_agreed` (``--yes``) skips the prompt.
+
+    Returns:
+        The copies of each stack's volumes, by stack name.
+
+    Raises:
+        CliError: the user did not confirm.
+    """
     volumes = {name: await cluster.stacks.volumes(name) for name in stacks}
     copies = [copy for listed in volumes.values() for copy in listed]
     if copies:

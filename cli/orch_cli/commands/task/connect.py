@@ -1,4 +1,4 @@
-"""``orch network connect`` and ``disconnect``."""
+"""``orch network connect|disconnect``: adds a container or service to a network, or removes it."""
 
 from __future__ import annotations
 

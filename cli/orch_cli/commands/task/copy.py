@@ -22,7 +22,10 @@ _FRAME_BYTES = 128 * 1024
 
 
 class CopyLocation(NamedTuple):
-    """The source or destination of a copy. An empty target means the local machine."""
+    """The source or destination of ``orch cp``: a `path` in the task `target`.
+
+    If `target` is empty, the path is on the local machine.
+    """
 
     target: str
     path: str
@@ -39,7 +42,10 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_location(text: str) -> CopyLocation:
-    """Parses ``TASK:PATH``, a local path or ``-``. As in Docker, a local name with a colon needs a leading ``./``."""
+    """Parses an argument of ``orch cp``, which is ``TASK:PATH``, a local path or ``-``.
+
+    As in Docker, a local file name that contains a colon needs a leading ``./``.
+    """
     target, colon, path = text.partition(":")
     has_prefix = bool(colon and target)
     is_path = target.startswith(".") or "/" in target or os.path.isabs(text)
@@ -80,7 +86,8 @@ async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str
         raise UsageError(
             "cannot write a tar archive", "standard output is a terminal", "redirect it, or specify a directory"
         )
-    if destination != "-" and sys.platform == "win32":  # the unpacker's defences need dir_fd
+    # The unpacker's protection against unsafe archives needs dir_fd, which Windows lacks.
+    if destination != "-" and sys.platform == "win32":
         raise UsageError("cannot unpack files on Windows", "", "use - as the destination to get a tar archive")
     async with aclosing(
         cluster.tasks.copy_from(source.target, source.path, follow_link=arguments.follow_link)
@@ -97,7 +104,10 @@ async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str
 
 
 async def _unpack(cluster: orch.Client, source: CopyLocation, chunks: AsyncIterable[bytes], unpacker: Unpacker) -> int:
-    """Feeds the archive through a pipe to a thread that extracts it. Returns its size in bytes."""
+    """Extracts the tar archive that a node streams for ``orch cp``, and returns its size in bytes.
+
+    The chunks go through a pipe to a thread that runs `unpacker`. An unsafe archive is reported to the audit log.
+    """
     reader, writer = os.pipe()
 
     def unpack() -> None:
@@ -108,7 +118,7 @@ async def _unpack(cluster: orch.Client, source: CopyLocation, chunks: AsyncItera
         try:
             await asyncio.to_thread(unpack)
         except UnsafeArchiveError:
-            # Reported here, because the node decides when the stream ends.
+            # Report it immediately, because a hostile node could keep the stream open indefinitely.
             await _report_refusal(cluster, source)
             raise
 
@@ -116,7 +126,7 @@ async def _unpack(cluster: orch.Client, source: CopyLocation, chunks: AsyncItera
     try:
         copied = await _drain(chunks, writer)
     except BrokenPipeError:
-        copied = 0  # extraction failed, and its error is raised below
+        copied = 0  # The extraction failed, and its error is raised below.
     except BaseException:
         os.close(writer)
         writer = -1
@@ -134,7 +144,7 @@ async def _unpack(cluster: orch.Client, source: CopyLocation, chunks: AsyncItera
 
 
 async def _report_refusal(cluster: orch.Client, source: CopyLocation) -> None:
-    """Adds a refused copy to the audit log, or warns if that fails."""
+    """Records in the audit log that ``orch cp`` refused an unsafe archive. Only warns if that fails."""
     action = f"copy files from {source.target}"
     try:
         await cluster.cluster.report_refusal(action, f"task {source.target}", orch.Denial.UNSAFE_ARCHIVE)
@@ -189,7 +199,11 @@ async def _copy_in(cluster: orch.Client, source: str, destination: CopyLocation,
 
 @asynccontextmanager
 async def _packing(source: str, name: str, *, follow_link: bool) -> AsyncIterator[int]:
-    """Yields a pipe from which to read the archive of a local path. Raises at the end if it is incomplete."""
+    """Archives a local path in a thread, and yields the file descriptor from which to read the tar stream.
+
+    If archiving fails, the error is raised when the block ends, so that an incomplete archive is not taken for a
+    success.
+    """
     reader, writer = os.pipe()
 
     def write_archive() -> None:
@@ -201,7 +215,7 @@ async def _packing(source: str, name: str, *, follow_link: bool) -> AsyncIterato
     try:
         yield reader
     finally:
-        os.close(reader)  # ends the thread if the copy failed
+        os.close(reader)  # If the copy failed, this ends the thread with a broken pipe.
         await asyncio.gather(packing, return_exceptions=True)
     packing.result()
 

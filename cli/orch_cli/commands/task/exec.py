@@ -18,7 +18,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_variables
 from orch_cli.terminal import forwarding_signals, terminal_size, write_output
 
-#: The client gives up on a command that has ignored this many Ctrl-C presses.
+#: After this many Ctrl-C presses, the client stops waiting for a command that ignores them.
 _MAX_INTERRUPTS = 3
 
 
@@ -83,7 +83,10 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
 
 
 class _SignalForwarder:
-    """A signal handler that forwards signals, and cancels the session after repeated Ctrl-C presses."""
+    """Forwards the signals that ``orch exec`` receives to the command in the task.
+
+    If the user presses Ctrl-C repeatedly, it cancels the session, which stops a command that ignores SIGINT.
+    """
 
     def __init__(self, process: orch.Process) -> None:
         self._process = process

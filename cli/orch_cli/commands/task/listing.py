@@ -1,4 +1,4 @@
-"""``orch ps`` and ``orch task``."""
+"""``orch ps`` (``orch task ls``): lists the tasks of the whole cluster."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             tasks = await cluster.tasks.list(*for_manager, brief=not filters)
         else:
             tasks = await cluster.tasks.list(*for_manager, brief=not filters, desired_state="running")
-            # The row of a task that is restarting shows the error of the one before it.
+            # The row of a restarting task shows the error of the task that it replaces, so fetch the earlier tasks too.
             waiting = (task for task in tasks if task.status.state < TaskState.TASK_STATE_RUNNING)
             if restarting := sorted({task.service_id for task in waiting if task.restart_count}):
                 earlier = await cluster.tasks.list(brief=True, service=restarting[: defaults.FILTER_VALUES])
@@ -51,7 +51,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
         if filters:
             tasks = await _select_containers(cluster, filters, tasks)
         nodes = await cluster.nodes.by_id(task.node_id for task in tasks)
-        # Without a leader, no node can report that its tasks are fenced.
+        # Without a leader, no node can report that its tasks are fenced, so the warning below has to say so.
         info = await cluster.cluster.info() if arguments.stale else ClusterInfoResponse()
     print_tasks(tasks, nodes, arguments, earlier=earlier, services=with_errors)
     if info.no_leader_for_ms and info.leased_volumes:
@@ -63,7 +63,10 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 async def _select_containers(cluster: orch.Client, filters: Filters, tasks: list[Task]) -> list[Task]:
-    """Applies the filters of ``docker ps``. A task has the labels of its service as well as those of its container."""
+    """Returns the tasks that match the ``--filter`` options, with the semantics of ``docker ps``.
+
+    A label filter matches the labels of a task's service as well as those of its container.
+    """
     tasks = [task for task in tasks if filters.matches_name(slot_name(task), task_name(task), f"/{task_name(task)}")]
     tasks = await created_between(filters, tasks, cluster.tasks.get)
     networks = {network.id: network for network in await cluster.networks.list()}
@@ -84,7 +87,10 @@ async def _select_containers(cluster: orch.Client, filters: Filters, tasks: list
 
 
 async def _image_config(cluster: orch.Client, task: Task) -> Document:
-    """Returns the configuration of a task's image, which may add labels, ports, volumes and a health check."""
+    """Returns the configuration of a task's image, or an empty document if it cannot be fetched.
+
+    Filters need it because an image can add labels, ports, volumes and a health check to the container.
+    """
     with suppress(orch.OrchError):  # The image was removed, or the node is down.
         found = await cluster.images.inspect(task.status.image_id, node=task.node_id)
         return Document(json.loads(found[0].config_json)).child("config")

@@ -1,4 +1,4 @@
-"""``orch port-forward``: reaches a task's ports from this machine."""
+"""``orch port-forward``: forwards TCP ports on this machine to the ports of a task."""
 
 from __future__ import annotations
 

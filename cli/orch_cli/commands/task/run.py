@@ -1,4 +1,4 @@
-"""``orch run``, ``start``, ``stop``, ``restart``, ``rename`` and ``rm``: containers outside any service."""
+"""``orch run|start|stop|restart|rename|rm``: manages standalone containers, which belong to no service."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from orch_docker.standalone import read_standalone_spec
 from orch_support.detach_keys import DetachKeys
 
 _EXIT_NOT_RUN: Final = orch.ContainerNotStartedError.exit_code
-#: The client gives up on a container that has ignored this many signals.
+#: After this many signals, the client detaches from a container that ignores them.
 _MAX_SIGNALS: Final = 3
 
 

@@ -26,7 +26,7 @@ from orch_support.text import natural_key
 
 
 class _Sample(NamedTuple):
-    """The last two readings of a running task."""
+    """A row of ``orch stats``: a running task with its two latest readings of resource usage."""
 
     task: Task
     node: Node | None
@@ -47,7 +47,10 @@ class _Sample(NamedTuple):
 
 
 class _PastUsage(NamedTuple):
-    """A task's usage over a period. The curve has a single step."""
+    """A row of ``orch stats --since``: a task's average and peak resource usage over the period.
+
+    `curve` is a time series with a single step, which covers the whole period.
+    """
 
     task: Task
     node: Node | None
@@ -131,7 +134,10 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _past_rows(cluster: Client, span_ms: int, arguments: argparse.Namespace) -> list[dict[str, str]]:
-    """Returns a row for each task that ran during the period, even if the cluster has forgotten it."""
+    """Returns the rows of ``orch stats --since``: one for each task that ran in the last `span_ms`.
+
+    The nodes provide the usage, so the rows include tasks that the managers have already deleted.
+    """
     stack_id = (await cluster.stacks.get(arguments.stack)).id if arguments.stack else ""
     usage = await cluster.nodes.usage(round(span_ms, -3), steps=1, by="task", stack_id=stack_id)
     for hostname, reason in usage.errors.items():
@@ -144,14 +150,15 @@ async def _past_rows(cluster: Client, span_ms: int, arguments: argparse.Namespac
         about = curve.about
         past = Task(id=key, service_id=about.service_id, service_name=about.service_name, slot=about.slot)
         past.node_id = curve.node_id
-        stored[key] = stored.pop(key, past)  # the tasks of a slot stay in this order
+        # Reinsert the task, so that the tasks of a slot are listed from oldest to newest.
+        stored[key] = stored.pop(key, past)
     tasks = select_tasks(stored.values(), arguments.targets)
     usages = (_PastUsage(task, nodes.get(task.node_id), curves[task.id]) for task in tasks if task.id in curves)
     return _PAST_COLUMNS.rows(usages, no_trunc=arguments.no_trunc)
 
 
 def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
-    """Returns the tasks that match the targets, or all tasks if there are no targets.
+    """Returns the tasks that `targets` select by a task's or service's name or ID, or all without targets.
 
     Raises:
         UsageError: a target matches no task, or is ambiguous.
@@ -183,7 +190,11 @@ def stats_rows(
     *,
     no_trunc: bool = False,
 ) -> list[dict[str, str]]:
-    """Returns a row for each running task. CPU usage is relative to one core, so 200% means two cores."""
+    """Returns the rows of ``orch stats``, one for each task that has a current reading.
+
+    `before` and `now` map task IDs to the previous and the current reading. CPU usage is relative to one core, so 200%
+    means two cores.
+    """
     running = (task for task in tasks if task.id in now)
     samples = (_Sample(task, nodes.get(task.node_id), before.get(task.id), now[task.id]) for task in running)
     return _COLUMNS.rows(samples, no_trunc=no_trunc)
