@@ -1,17 +1,24 @@
--- The actions of access_checks.py, which also defines the constants that are missing here.
+-- The Lua actions that HAProxy's rules in access_checks.py call, mainly to implement forward auth. That module also
+-- defines the constants that this file uses without declaring them.
 --
--- HAProxy's own HTTP client repeats a request that times out, reads a body of any size, and cannot use the successor's
--- socket. A plain socket is enough, because its other end is HAProxy, which has validated the answer.
+-- A "question" is the subrequest that asks a forward-auth service whether to admit a client's request. HAProxy sends it
+-- to itself through the successor socket, and then routes it to a task of that service.
+--
+-- HAProxy's own HTTP client is unsuitable for that: it retries a request that times out, reads a body of any size, and
+-- cannot use the successor socket. A plain socket and a minimal parser are enough, because the other end is HAProxy,
+-- which has already validated the response.
 
 local routes, hosts = Map.new(ROUTES_MAP, Map._beg), Map.new(HOSTS_MAP, Map._str)
 local access_rules = Map.new(ACCESS_RULES_MAP, Map._beg)
 local SOCKET = os.getenv("DIRECTORY") .. "/" .. SUCCESSOR_SOCKET
--- A reply must fit in one buffer.
+-- The size limit of a forward-auth response. The reply to the client must fit in one of HAProxy's buffers.
 local REPLY_BYTES = 28000
+-- The client's request headers that are copied into the subrequest.
 local TO_FORWARD_AUTH = {
   "cookie", "authorization", "proxy-authorization", "accept", "accept-language", "user-agent", "origin",
   "x-requested-with",
 }
+-- The forward-auth service's response headers that are copied to a client that it refuses.
 local TO_CLIENT = {
   "location", "set-cookie", "www-authenticate", "proxy-authenticate", "retry-after", "content-type",
   "content-security-policy", "x-frame-options",
@@ -21,6 +28,7 @@ local function wildcard_of(host) return (host:gsub("^[^.]+", "*")) end
 local function routed_name(host) return hosts:lookup(host) and host or wildcard_of(host) end
 local function find_route(host, path) return routes:lookup(routed_name(host) .. path .. "/") end
 
+-- Looks up the request's route again. The result differs from txn.route if the route has changed in the meantime.
 local function present_route(txn)
   return find_route(txn:get_var("txn.host"), txn:get_var("txn.path") or "")
 end
@@ -29,16 +37,17 @@ local function owner_of(route) return route:match(FIELD.owner) end
 local function rules_id_of(route) return route:match(FIELD.rules_id) end
 local function is_localhost(host) return ("." .. host):find("%.localhost$") end
 
--- Returns the host, the path with its query, the owner and the route's path of a host's forward-auth service.
+-- Extracts the forward-auth settings from the main entry of a host's access rules. Returns the host and the path (with
+-- its query) of the forward-auth address, the owner that its service must have, and the path of that service's route.
 local function forward_auth_of(parts)
   local host, path, owner, route_path = parts:match("^[^:]*:[^:]*:([^:/]*)([^:]*):([^:]*):([^:]*)")
   return host, path == "" and "/" or path, owner, route_path
 end
 
--- Returns whether a route would only be a fallback for the forward-auth service.
--- Many applications answer any path with 200.
+-- Returns whether a route is only a fallback that matches the forward-auth address, such as a route with a shorter path
+-- or a catch-all. It must not be asked: many applications answer any path with 200, which would admit everybody.
 local function is_stand_in(host, route_path, route)
-  -- Without a final slash, only a shorter path matches.
+  -- Without a final slash, the lookup matches only a route whose path is shorter than route_path.
   if route == routes:lookup(routed_name(host) .. route_path) then return true end
   if route ~= find_route(host, "") then return false end
   local wildcard = routes:lookup(wildcard_of(host) .. "/")
@@ -48,15 +57,16 @@ local function is_stand_in(host, route_path, route)
   return not parts or forward_auth_of(parts) ~= ""
 end
 
--- A question bypasses the access rules, so it cannot cause another question. Therefore it must not reach what
-  -- another owner has closed.
+-- Returns whether the subrequest for a request to asking_host may be sent to a route. A subrequest bypasses the access
+-- rules, so that it cannot cause another subrequest. It must therefore not reach anything that another owner protects.
 local function may_ask(asking_host, asking_route, host, path, route)
   if owner_of(asking_route) == owner_of(route) then return true end
   if is_localhost(host) and not is_localhost(asking_host) then return false end
   return not rules_id_of(route) or access_rules:lookup(rules_id_of(route) .. "/public" .. path .. "/")
 end
 
--- Routes a question, if it goes to the forward-auth service of the request that it describes.
+-- Routes a subrequest, provided that it is addressed to the forward-auth service of the request that its X-Forwarded
+-- headers describe. Otherwise txn.is_question stays unset, and the next rule denies the subrequest.
 core.register_action("route_question", {"http-req"}, function(txn)
   local asking_host = txn.sf:req_fhdr("x-forwarded-host")
   local asking_route = find_route(asking_host, txn.sf:req_fhdr("x-forwarded-uri"):match("^[^?]*"))
@@ -76,11 +86,12 @@ core.register_action("route_question", {"http-req"}, function(txn)
   txn:set_var("txn.is_question", true)
 end)
 
+-- Returns the text of the forward-auth subrequest for a client's request.
 local function question(txn)
   local host, path = forward_auth_of(txn:get_var("txn.parts"))
   local lines = {
     "PROXY UNKNOWN",
-    "GET " .. path .. " HTTP/1.0", -- so that the connection ends with the answer
+    "GET " .. path .. " HTTP/1.0", -- with HTTP/1.0, the connection closes after the response
     "host: " .. host,
     "x-forwarded-proto: https",
     "x-forwarded-host: " .. txn:get_var("txn.host"),
@@ -100,7 +111,7 @@ local function question(txn)
   return table.concat(lines, "\r\n") .. "\r\n\r\n"
 end
 
--- Returns the answer, or its start if it is too long or too slow.
+-- Sends a subrequest, and returns the raw response. The response is cut off if it is too long or too slow.
 local function exchange(request)
   local socket, text, deadline = core.tcp(), "", core.now().sec + QUESTION_S
   socket:settimeout(QUESTION_S)
@@ -114,7 +125,7 @@ local function exchange(request)
   return text
 end
 
--- Returns the content of a chunked body, or nil if it is incomplete.
+-- Decodes a body with chunked transfer encoding. Returns nil if the body is incomplete.
 local function join_chunks(body)
   local chunks, position = {}, 1
   repeat
@@ -127,7 +138,8 @@ local function join_chunks(body)
   return table.concat(chunks)
 end
 
--- Returns the status, the values of each header, and the body. The status is 0 unless all headers have arrived.
+-- Parses a raw HTTP response into its status, a list of values for each header, and its body. The status is 0 unless
+-- all headers have arrived. A body that is too long, incomplete or compressed is replaced with a short text.
 local function parse(text)
   local status, head, body = text:match("^HTTP/%S+ (%d+)(.-)\r\n\r\n(.*)")
   if not status then return 0 end
@@ -149,11 +161,12 @@ local function is_identity(name)
   end
 end
 
+-- Admits a request. Adds the identity headers of the forward-auth response, and saves its cookies for the client.
 local function admit(txn, headers)
   for name, values in pairs(headers) do
     if is_identity(name) then
       txn.http:req_add_header(name, table.concat(values, ","))
-      -- A client could fill the buffer, so that a header which restricts it is left out.
+      -- Deny if the header was not added. A client could fill the buffer to suppress a header that limits its rights.
       if txn.f:req_fhdr_cnt(name) ~= 1 then return end
     end
   end
@@ -161,6 +174,7 @@ local function admit(txn, headers)
   txn:set_var("txn.admitted", true)
 end
 
+-- Answers the client with the forward-auth service's refusal, such as a redirect to its sign-in page.
 local function refuse(txn, status, headers, body)
   local reply = txn:reply{status = status, body = body, headers = {["cache-control"] = {"no-store"}}}
   for _, name in ipairs(TO_CLIENT) do
@@ -169,10 +183,13 @@ local function refuse(txn, status, headers, body)
   txn:done(reply)
 end
 
+-- Asks the forward-auth service about a request. A 2xx response admits the request, and a 3xx or 4xx response is sent
+-- to the client. After any other outcome, txn.admitted stays unset, and the next rule answers with 503.
 core.register_action("forward_auth", {"http-req"}, function(txn)
   local status, headers, body = parse(exchange(question(txn)))
   if present_route(txn) ~= txn:get_var("txn.route") or txn.sf:stopping() ~= "0" then
-    -- The rules or the backend may have changed by now. Without a route, the request is passed on and starts again.
+    -- The access rules or the backend may have changed during the subrequest. Without a route, the request is forwarded
+    -- to the successor socket, where all checks start again.
     txn:unset_var("txn.route")
     txn:set_var("txn.admitted", true)
   elseif status >= 200 and status < 300 then
@@ -182,6 +199,7 @@ core.register_action("forward_auth", {"http-req"}, function(txn)
   end
 end)
 
+-- Sets txn.has_new_rules if the request's host has got different access rules while the request was queued.
 core.register_action("compare_access_rules", {"http-req"}, function(txn)
   local route = present_route(txn)
   local rules_id = route and rules_id_of(route)

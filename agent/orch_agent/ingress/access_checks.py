@@ -1,7 +1,12 @@
-"""The parts of HAProxy's configuration that apply access rules. access_checks.lua has their actions.
+"""The parts of HAProxy's configuration that enforce access rules: IP allowlists, basic auth and forward auth.
 
-They deny in the frontend, so a route's backend neither counts nor queues a stranger's request.
-HAProxy carries on after an error in Lua, so a rule after each action denies unless it has finished.
+Requests are denied in the frontend, so a route's backend neither counts nor queues an unauthorised request.
+
+The Lua actions that these rules call are in access_checks.lua. HAProxy continues with the next rule after an error in
+Lua, so each action is followed by a rule that denies the request unless the action has finished.
+
+A "question" is the subrequest that the proxy sends to a forward-auth service to authorise a client's request. The
+"successor socket" is the Unix socket on which the newest HAProxy process listens.
 """
 
 from __future__ import annotations
@@ -17,26 +22,31 @@ from orch_agent.ingress.maps import ACCESS_RULES_MAP, HOSTS_MAP, ROUTES_MAP
 from orch_proto import defaults
 
 _LOOKUP: Final = f"map_beg({ACCESS_RULES_MAP})"
-#: Only a forward-auth service may say who the user is.
+#: The prefixes of the headers that identify a user. Only a forward-auth service may set these headers.
 _IDENTITY_PREFIXES: Final = ("remote-", "x-auth-request-", "x-authentik-")
-#: Some frameworks take the path from these, and would serve another one than the access rules have seen.
+#: Matches the headers from which some frameworks take the request's path. With such a header, an application could
+#: serve a different path from the one that the access rules have checked.
 _PATH_HEADERS: Final = "(.*-)?(original|rewrite|override|unencoded|request)-(url|uri|path)$|script-name$"
 _FORGEABLE: Final = "|".join((*_IDENTITY_PREFIXES, _PATH_HEADERS)).replace("-", "[^a-z0-9]")
-#: No application reads this as another path: it has no escapes, semicolons, backslashes, or empty or dot segments.
+#: Matches a path that no application can interpret as a different path, because it has no escapes, semicolons,
+#: backslashes, or empty or dot segments.
 _PLAIN_PATH: Final = "^(/[.]?[-_~@A-Za-z0-9][-._~@:,=+A-Za-z0-9]*)*/?$"
-#: A server that does not read a stranger's body takes it for the next request. Nobody may get the answer to that.
+#: Closes the connection to the task after an unauthenticated request that has a body. A server that does not read the
+#: body parses it as the next request (request smuggling), and no other client may get the response to that.
 _CLOSE_AFTER_BODY: Final = "http-request set-header Connection close if { req.hdr_val(content-length) gt 0 }"
 _UNAVAILABLE: Final = f"return {DOWN}"
 
-#: The proxy asks a forward-auth service through the successor's socket, which only its own user can open.
-#: Only such a question has no source address.
+#: The frontend's rules that recognise a forward-auth subrequest and route it to the forward-auth service. The proxy
+#: sends subrequests to itself through the successor socket, which only HAProxy's user can open. They are the only
+#: requests without a source address.
 ROUTE_QUESTION: Final = f"""\
 acl has_source src -m found
   http-request lua.route_question if !has_source
   http-request {_UNAVAILABLE} if !has_source !{{ var(txn.is_question) -m found }}
   http-request allow if !has_source"""
 
-#: The frontend's last rules for requests. Those for a service without access rules pass only the first.
+#: The frontend's last rules for requests, which enforce the host's access rules. A request for a service that has no
+#: access rules on any host is already allowed by the first rule.
 CHECK: Final = rf"""acl is_open {route_entry.lacks("rules_id")}
   http-request allow if is_open {{ {route_entry.lacks("service_protection")} }}
   # An application believes these on all its hosts.
@@ -81,26 +91,30 @@ if needs_address !{{ var(txn.rules_id),concat(/allow/,req.address),{_LOOKUP} -m 
   http-request lua.forward_auth if needs_forward_auth
   http-request {_UNAVAILABLE} if needs_forward_auth !{{ var(txn.admitted) -m found }}"""
 
-#: If a request has got other access rules while it was queued, its client repeats it. Passing it on would fail open:
-#: if the successor's socket takes no connection, HAProxy tries a task instead.
+#: The backend's rules for a request whose access rules changed while it was queued. A 307 redirect makes the client
+#: repeat the request. Forwarding it to the successor socket would fail open: if that socket accepts no connection,
+#: HAProxy tries a task instead.
 AFTER_QUEUE: Final = f"""\
 http-request lua.compare_access_rules if {{ var(txn.queued) -m found }}
   http-request redirect prefix https://%[req.fhdr(host)] code 307 \
 if {{ var(txn.has_new_rules) -m found }} !{{ var(txn.is_question) -m found }}
   http-request {_UNAVAILABLE} if {{ var(txn.queued) -m found }} !{{ var(txn.is_compared) -m found }}"""
 
-#: A request that is passed on keeps its password for the successor. A question already has its headers.
+#: The backend's rules that remove the basic auth password before a request goes to a task. A request that is forwarded
+#: to the successor process keeps its password. A forward-auth subrequest gets its own timeout, and skips the remaining
+#: rules because it already has its headers.
 TO_TASK: Final = f"""\
 http-request del-header Authorization if {{ var(txn.has_password) -m found }} !passed_on
   http-request set-timeout server {defaults.FORWARD_AUTH_TIMEOUT_MS}ms if {{ var(txn.is_question) -m found }} !passed_on
   http-request allow if {{ var(txn.is_question) -m found }}"""
 
 _MOST_FORWARD_AUTH_COOKIES: Final = 32
-#: The frontend's last rules for responses, including the proxy's own. HAProxy 2.6 cannot run Lua on those.
+#: The frontend's last rules for responses, which add the cookies that the forward-auth service has set. They also apply
+#: to the proxy's own responses, on which HAProxy 2.6 cannot run Lua.
 ADD_FORWARD_AUTH_COOKIES: Final = "\n  ".join(
     (
         "http-after-response allow unless { var(txn.auth_cookie1) -m found }",
-        # A shared cache must not give the session to others.
+        # A shared cache must not give this user's session cookie to other clients.
         "http-after-response add-header Cache-Control private",
         *(
             f"http-after-response add-header Set-Cookie %[var(txn.auth_cookie{number})] "
@@ -112,14 +126,15 @@ ADD_FORWARD_AUTH_COOKIES: Final = "\n  ".join(
 
 
 def script(queue_timeout_ms: int) -> str:
-    """Returns access_checks.lua, after the constants that it needs."""
+    """Returns the text of access_checks.lua, preceded by definitions of the constants that the script uses."""
     constants = {
         "ROUTES_MAP": repr(ROUTES_MAP),
         "HOSTS_MAP": repr(HOSTS_MAP),
         "ACCESS_RULES_MAP": repr(ACCESS_RULES_MAP),
         "SUCCESSOR_SOCKET": repr(SUCCESSOR_SOCKET),
         "IDENTITY_PREFIXES": f"{{{', '.join(map(repr, _IDENTITY_PREFIXES))}}}",
-        # A question may be queued twice, and must then connect and get its answer.
+        # The timeout of a forward-auth subrequest. It may be queued twice, and must then still connect and get its
+        # response.
         "QUESTION_S": 2 * (queue_timeout_ms + defaults.FORWARD_AUTH_TIMEOUT_MS) // 1000,
     }
     head = "".join(f"local {name} = {value}\n" for name, value in constants.items())

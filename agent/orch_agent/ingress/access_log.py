@@ -1,4 +1,4 @@
-"""Writes the access log to a file, as one JSON object per line. If the disk is too slow, lines are dropped."""
+"""Writes the proxy's access log to a file, as one JSON object per line. If the disk is too slow, lines are dropped."""
 
 from __future__ import annotations
 
@@ -17,12 +17,16 @@ from orch_support import loggers
 
 log = loggers.get("ingress")
 _WAITING_LINES: Final = 10_000
-#: Lets lines accumulate, because each write has a fixed cost.
+#: The pause between writes. It lets lines accumulate, because each write has a fixed cost.
 _PAUSE_S: Final = 0.1
 
 
 class AccessLog:
-    """The file at `path`, and its predecessor with the suffix ".1". Each holds at most `file_bytes`."""
+    """Buffers the proxy's finished requests, and appends them to the access log at `path`.
+
+    Before the file would exceed `file_bytes`, it is rotated: it gets the suffix ".1" and replaces the previous rotated
+    file.
+    """
 
     def __init__(
         self, path: Path, assigned: Callable[[], AssignedObjects], file_bytes: int = defaults.ACCESS_LOG_FILE_BYTES
@@ -34,13 +38,13 @@ class AccessLog:
         self._has_lines = asyncio.Event()
 
     def add(self, access: Access) -> None:
-        """Queues a request."""
+        """Queues a finished request to be written to the log, or drops it if the queue is full."""
         if len(self._waiting) < _WAITING_LINES:
             self._waiting.append(access)
             self._has_lines.set()
 
     async def run(self) -> None:
-        """Writes the queued requests until cancelled."""
+        """Writes the queued requests to the file in batches, until cancelled. Write errors are only logged."""
         last_problem = ""
         while True:
             await self._has_lines.wait()
@@ -65,7 +69,7 @@ class AccessLog:
             file.write(data)
 
     def _line(self, now: str, access: Access) -> str:
-        """Returns a line of the file. JSON escapes whatever the client has chosen, so that it is printable ASCII."""
+        """Formats a request as one line of JSON. Values that the client has chosen are escaped to printable ASCII."""
         fields = access.fields
         server = access.server
         service = self._assigned().services.get(access.route.service_id) if access.route else None

@@ -1,7 +1,8 @@
-"""Turns access rules into the entries that `access_checks` looks up. See docs/decisions/0103-access-rules.md.
+"""Converts access rules into the entries of the HAProxy map that the rules in `access_checks` look up.
 
-The ID of a host's access rules is a hash of their content, so their entries never change, and one command switches a
-route to other rules. An ID without entries denies.
+The ID of a host's access rules is a hash of their content, and is the prefix of all their keys. So entries never
+change, and a single command switches a route to different access rules. If a route refers to an ID that has no entries,
+all its requests are denied. See docs/decisions/0103-access-rules.md.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from orch_proto.dispatcher_pb2 import AssignedAccessRules, ServiceEndpoints
 
 _SALT: Final = re.compile(r"[A-Za-z0-9]{0,128}")
 _DIGEST_BYTES: Final = 32
-#: A request that has just read a route's previous entry must still find those access rules.
+#: How long unused access rules stay in the map. A request that has just read a route's previous entry must still find
+#: the access rules that the entry refers to.
 _KEEP_S: Final = 1.0
-#: The values of `RouteEntry.service_protection`. They keep their old words, which the maps of a running proxy have.
+#: The values of `RouteEntry.service_protection`. The strings keep their old wording, because the maps of a running
+#: proxy contain them.
 HAS_FORWARD_AUTH: Final = "login"
 _HAS_ACCESS_RULES: Final = "guard"
 
@@ -31,31 +34,42 @@ def _hash(content: bytes) -> str:
 
 
 def rules_id(service: ServiceEndpoints, host: str) -> str:
-    """Returns the ID of a host's access rules, or an empty string if the host is open."""
+    """Returns the ID of a host's access rules, which is a hash of their content, or "" if the host has none."""
     if host not in service.protected_hosts:
         return ""
     return _hash(service.protected_hosts[host].SerializeToString(deterministic=True))
 
 
 def of_service(service: ServiceEndpoints) -> str:
-    """Returns the value of `RouteEntry.service_protection`."""
+    """Returns the strongest protection that any host of a service has, for `RouteEntry.service_protection`.
+
+    The result stands for forward auth, for other access rules, or for no protection (an empty string).
+    """
     if any(rules.forward_auth for rules in service.protected_hosts.values()):
         return HAS_FORWARD_AUTH
     return _HAS_ACCESS_RULES if service.protected_hosts else ""
 
 
 def owner_digest(owner: str) -> str:
-    """Returns what stands for the owner of a service in the maps."""
+    """Returns the hash that identifies a service's owner in HAProxy's maps."""
     return _hash(owner.encode())
 
 
 def main_key(name: str) -> str:
-    """Returns the key of the entry that says which rules a host has. It exists only while all the others do."""
+    """Returns the map key of the main entry of the access rules whose ID is `name`.
+
+    The main entry says which checks apply: IP allowlist, basic auth or forward auth. It exists only while all other
+    entries of those access rules exist.
+    """
     return f"{name}/parts"
 
 
 def entries(name: str, rules: AssignedAccessRules) -> dict[str, str]:
-    """Returns the entries of a host's access rules, with the main one last. Rules that are not valid have none."""
+    """Returns the HAProxy map entries for the access rules whose ID is `name`.
+
+    There is an entry for each allowed address prefix, password digest and public path, followed by the main entry (see
+    `main_key`). Invalid rules produce no entries, so the proxy denies all requests.
+    """
     try:
         keys = [f"allow/{prefix}" for text in rules.allow_ips for prefix in _address_prefixes(text)]
     except ValueError:
@@ -94,7 +108,10 @@ def _is_valid(rules: AssignedAccessRules) -> bool:
 
 
 def _address_prefixes(text: str) -> list[str]:
-    """Returns a range as up to eight prefixes in hex, each after the number of digits that its addresses have."""
+    """Converts an IP range into up to eight hexadecimal prefixes, which HAProxy can match as strings.
+
+    Each has the form ``DIGITS/PREFIX``, where DIGITS is the length of a full address: 8 for IPv4 and 32 for IPv6.
+    """
     subnet = ip_network(text, strict=False)
     digits = (subnet.prefixlen + 3) // 4
     starts = (part.network_address.packed.hex().upper() for part in subnet.subnets(new_prefix=4 * digits))
@@ -102,15 +119,21 @@ def _address_prefixes(text: str) -> list[str]:
 
 
 class UnusedAccessRules:
-    """Finds the entries of the access rules that no route has named for a while."""
+    """Finds the entries in the map of access rules that can be removed, because no route refers to them any more."""
 
     def __init__(self) -> None:
-        #: Set it when a route stops naming its access rules.
+        #: Whether the map may contain unused access rules. Set it when a route stops referring to its access rules.
         self.may_exist = True
         self._since_s: dict[str, float] = {}
 
     def expired(self, keys: Iterable[str], in_use: Iterable[str], now_s: float) -> list[str]:
-        """Returns the keys to remove, given the IDs of the access rules that routes name."""
+        """Returns the map keys of the access rules that have been unused for at least `_KEEP_S`.
+
+        Args:
+            keys: all keys in the map of access rules.
+            in_use: the IDs of the access rules that routes refer to.
+            now_s: the current time on the monotonic clock.
+        """
         if not self.may_exist:
             return []
         used = set(in_use)

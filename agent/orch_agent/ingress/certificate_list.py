@@ -1,4 +1,4 @@
-"""Changes the certificates of a running HAProxy, and their files."""
+"""Adds, replaces and removes the TLS certificates of a running HAProxy, and keeps their files in sync."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ log = loggers.get("ingress")
 
 
 def _tls_names(host: str) -> str:
-    """Browsers keep a URL's final dot in the handshake."""
+    """Returns the SNI names of a host, without and with a final dot. Browsers send a URL's final dot in SNI."""
     return f"{host} {host}."
 
 
 class CertificateList:
-    """The certificates of one HAProxy process."""
+    """The agent's copy of the certificate list (crt-list) of one HAProxy process, with methods to change the list."""
 
     def __init__(self, api: RuntimeApi, files: HaproxyFiles) -> None:
         self._api = api
         self._files = files
-        #: The file names of each host's certificates. There are two while one is replaced.
+        #: The file names of each host's certificates. A host has two while its certificate is being replaced.
         self.by_host: dict[str, list[str]] = {}
         self._is_saved = False
 
     async def read(self) -> None:
-        """Reads the list from HAProxy."""
+        """Fills `by_host` from the certificate list of the running HAProxy."""
         for name, host, *_ in await self._api.rows(f"show ssl crt-list {config.CERTIFICATE_LIST}"):
             self.by_host.setdefault(host, []).append(name)
 
     def save(self) -> None:
-        """Writes the list if it has changed, and deletes the certificates that it no longer names."""
+        """Writes the certificate list to its file if it has changed, and deletes the PEM files that are not listed."""
         if self._is_saved:
             return
         hosts = {name: _tls_names(host) for host, names in self.by_host.items() for name in names}
@@ -41,7 +41,11 @@ class CertificateList:
         self._is_saved = True
 
     async def set(self, host: str, pem: bytes | None) -> bool:
-        """Adds, replaces or removes a host's certificate. Returns False if it is refused; the old one then stays."""
+        """Adds or replaces a host's certificate in HAProxy, or removes it if `pem` is None.
+
+        Returns:
+            False if the new certificate is invalid or HAProxy refuses it. The host then keeps its old certificate.
+        """
         names = self.by_host.setdefault(host, [])
         name = ""
         try:
@@ -67,11 +71,13 @@ class CertificateList:
     async def _add(self, host: str, name: str, text: str) -> None:
         self._files.write(name, text)
         self._is_saved = False
-        await self._api.ask(f"new ssl cert {name}")  # it may be left over from an interrupted attempt
+        # The answer is ignored, because the certificate may be left over from an interrupted attempt.
+        await self._api.ask(f"new ssl cert {name}")
         try:
             await self._api.do(f"set ssl cert {name} <<\n{text}", "Transaction")
             await self._api.do(f"commit ssl cert {name}", "Success")
-            # Naming the host keeps a certificate from being served for its other names, which may be another stack's.
+            # The SNI filter keeps the certificate from being served for its other names, which may belong to another
+            # stack.
             await self._api.do(f"add ssl crt-list {config.CERTIFICATE_LIST} <<\n{name} {_tls_names(host)}\n", "Success")
         except CommandRefused:
             await self._api.ask(f"abort ssl cert {name}")

@@ -1,4 +1,8 @@
-"""HAProxy's configuration. It is the same for all routes, which live in maps and in servers added at run time."""
+"""Generates HAProxy's configuration files.
+
+The configuration does not depend on the routes. Routes are stored in maps, and their tasks are servers that the agent
+adds at run time, so changing a route normally needs no reload.
+"""
 
 from __future__ import annotations
 
@@ -13,26 +17,33 @@ from orch_agent.ingress.launcher import BACKENDS_DIRECTORY, CONFIG_FILE, SUCCESS
 from orch_agent.ingress.maps import DRAINING, HOSTS_MAP, QUEUE_MAP, ROUTES_MAP, SETTINGS_MAP, STOPPED, TRUSTED_MAP
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
-#: Counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
+#: The stick table that counts the open WebSockets and event streams of each ``BACKEND/SERVER``.
 STREAMS_TABLE: Final = "successor"
-#: A histogram of each backend's response times. HAProxy's own `rtime` will not do: it is a moving average over about
-#: 1,024 requests, which may span a second or a week.
+#: The stick table with a histogram of each backend's response times. HAProxy's own `rtime` is unsuitable: it is a
+#: moving average over about 1,024 requests, which may span a second or a week.
 TIMES_TABLE: Final = "times"
-#: Counts the gRPC calls that each ``BACKEND/SERVER`` has failed. Their HTTP status is 200.
+#: The stick table that counts the failed gRPC calls of each ``BACKEND/SERVER``. HAProxy's own counters miss them,
+#: because their HTTP status is 200.
 FAILED_CALLS_TABLE: Final = "failed_calls"
-#: UNKNOWN, INTERNAL, UNAVAILABLE and DATA_LOSS. A client can cause the others, as with a status below 500.
+#: The gRPC status codes that count as server errors: UNKNOWN, INTERNAL, UNAVAILABLE and DATA_LOSS. A client can cause
+#: the other codes, just as it can cause an HTTP status below 500.
 _GRPC_FAULTS: Final = "2 13 14 15"
-#: The name of the backend, and of a server in each backend, that lead to the process that took over in a reload.
+#: The name of the backend, and of a server in each backend, through which an old HAProxy process forwards requests to
+#: its successor: the new process that took over in a reload.
 SUCCESSOR: Final = "successor"
 CERTIFICATE_LIST: Final = "certificates.list"
-#: A buffer in HAProxy that the agent follows. A datagram socket would drop lines after a burst of ten.
+#: The ring buffer in HAProxy from which the agent reads log lines. A datagram socket would drop lines after a burst of
+#: ten.
 LOG_RING: Final = "events"
-#: Servers that are added at run time get no defaults, and without these they reuse no connections.
-#: Unused ones must go before the task closes them, often after 2 s, or a request on its way is lost.
+#: The connection pool options of each server. Servers that are added at run time get no defaults, and would otherwise
+#: never reuse a connection. HAProxy must close an idle connection before the task does, often after 2 s, or a request
+#: that is just being sent is lost.
 _POOL_OPTIONS: Final = "pool-max-conn -1 pool-purge-delay 150ms"
-#: Few servers take WebSockets over HTTP/2 (RFC 8441).
+#: The options of a server that speaks HTTP/2 without TLS. WebSockets still use HTTP/1.1, because few servers support
+#: them over HTTP/2 (RFC 8441).
 _H2C_OPTIONS: Final = "proto h2 ws h1"
-#: The words of a line of the access log. "-" stands for a missing value. Only the path, which is last, is free text.
+#: The fields of a line of the access log, with HAProxy's expression for each. "-" stands for a missing value. Only the
+#: path, which comes last, is free text.
 ACCESS_FIELDS: Final = {
     "client": "%[var(txn.client)]",
     "backend": "%b",
@@ -44,7 +55,7 @@ ACCESS_FIELDS: Final = {
     "host": "%[var(txn.host)]",
     "path": "%[var(txn.path)]",
 }
-#: The description of a process that has the `preparing_config`.
+#: The ``description`` that an HAProxy process reports while it runs with the `preparing_config`.
 PREPARING: Final = "preparing"
 _LISTENERS: Final = f"""\
 bind "$HTTP_SOCKETS"
@@ -54,23 +65,26 @@ _MAX_THREADS: Final = 8
 _TO_SUCCESSOR: Final = f'"unix@$DIRECTORY/{SUCCESSOR_SOCKET}" send-proxy-v2 pool-max-conn 0'
 _SUCCESSOR_SERVER: Final = f"server {SUCCESSOR} {_TO_SUCCESSOR}"
 _IS_GRPC: Final = "{ req.hdr(content-type) -m beg application/grpc }"
-#: The longest chain of trusted proxies.
+#: The most trusted proxies in a chain that are followed in X-Forwarded-For.
 _HOPS: Final = 4
-#: An entry that is not an address makes the client 0.0.0.0. The one before it is the client's own, and the proxy's
-#: address may have rights.
+#: The rules that find the client's address by reading X-Forwarded-For from the right, past the trusted proxies. An
+#: entry that is not an address makes the client 0.0.0.0. Neither alternative is safe: the client itself may have
+#: written the entry before it, and the proxy's address may be on an allowlist.
 _FORWARDED: Final = "".join(
     f"  http-request set-var(txn.client) req.hdr_ip(x-forwarded-for,-{hop}) if from_proxy trusted "
     f"{{ req.hdr(x-forwarded-for,-{hop}) -m found }} {{ ipv4(0.0.0.0),set-var(txn.client) -m found }}\n"
     for hop in range(1, _HOPS + 1)
 )
-#: These may follow any prefix. They share one search for it, which is the slow part of `FORGEABLE_HEADERS`.
+#: The endings of forgeable header names that may follow any prefix. They share one match of the prefix, which is the
+#: slow part of `FORGEABLE_HEADERS`.
 _FORGEABLE_ENDINGS: Final = (
     "forwarded.*",
     "(client|real|true|source|connecting|connection|original|originating|remote|user|socket)-?ip(v[46])?",
     "(client|real|remote)-(ip-)?(addr|address)",
 )
-#: Headers from which frameworks take the client's address, scheme or host. CGI turns "Proxy" into HTTP_PROXY.
-#: Many frameworks do not tell "-" from other punctuation.
+#: Matches the headers from which frameworks take the client's address, scheme or host, and which the proxy therefore
+#: removes. "Proxy" is included because CGI turns it into HTTP_PROXY. Any punctuation matches in place of "-", because
+#: many frameworks do not distinguish them.
 FORGEABLE_HEADERS: Final = "|".join(
     pattern.replace("-", "[^a-z0-9]")
     for pattern in (
@@ -81,7 +95,8 @@ FORGEABLE_HEADERS: Final = "|".join(
         "proxy",
     )
 )
-#: Applications behind a CDN rely on these. If a trusted proxy sends one, it gets the address that orch has checked.
+#: The headers from which applications behind a CDN take the client's address. If a trusted proxy sends such a header,
+#: its value is replaced with the address that orch has checked.
 _CDN_HEADERS: Final = ("True-Client-IP", "CF-Connecting-IP", "Fastly-Client-IP")
 _REMOVE_FORGEABLE: Final = "\n  ".join(
     (
@@ -96,7 +111,8 @@ _REMOVE_FORGEABLE: Final = "\n  ".join(
         ),
     )
 )
-#: "allow" skips the remaining rules, so a fast response passes the fewest.
+#: The rules that count a response in its bucket of the response time histogram. "allow" skips the remaining rules, so
+#: the fastest responses evaluate the fewest.
 _COUNT_TIME: Final = "\n  ".join(
     f"http-response {action} if {{ var(txn.elapsed) -m int le {bound_ms} }}"
     for bucket, bound_ms in enumerate(RESPONSE_BOUNDS_MS[:-1])
@@ -104,16 +120,17 @@ _COUNT_TIME: Final = "\n  ".join(
 )
 #: The copy of access_checks.lua that HAProxy loads. It keeps the name that it has on existing nodes.
 ACCESS_SCRIPT_FILE: Final = "guards.lua"
-#: The script that queues requests. Like the other files on a node, it keeps its older name.
+#: The file of the Lua script that queues requests. Like the other files on a node, it keeps its older name.
 QUEUE_SCRIPT_FILE: Final = "hold.lua"
 _LOOPBACK: Final = ("127.0.0.0/8", "::1")
-#: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
+#: The private address ranges: RFC 1918, RFC 6598 (which VPNs use), RFC 4193 and link-local addresses.
 _PRIVATE: Final = (
     "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7", "169.254.0.0/16", "fe80::/10",
 )  # fmt: skip
 
-# Queues a request until its backend has a server. It logs at the level "debug", because others also go to stderr.
-# Queued requests are released 10 ms apart, because a burst would overflow a small listen queue.
+# The Lua action that queues a request until its backend has a server. It logs at the level "debug", because messages at
+# other levels also go to stderr. Queued requests are released 10 ms apart, because a burst would overflow a task's
+# small listen backlog.
 _QUEUE_SCRIPT: Final = """\
 local woken, turns, queued = {}, {}, Map.new("QUEUE_MAP", Map._str)
 core.register_action("queue_request", {"http-req"}, function(txn)
@@ -137,7 +154,8 @@ core.register_action("queue_request", {"http-req"}, function(txn)
 end)
 """.replace("QUEUE_MAP", QUEUE_MAP).replace("STOPPED", STOPPED)
 
-# Every request pays for the first test of each condition, so that is the one that is cheap and rarely true.
+# The main configuration. Every request evaluates the first test of each condition, so the test that is cheap and rarely
+# true comes first.
 _MAIN: Final = rf"""
 global
   fd-hard-limit 50000
@@ -342,7 +360,16 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
 
 
 def fixed_files(queue_timeout_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
-    """Returns the files that do not depend on the routes, by name."""
+    """Returns the content of HAProxy's files that do not depend on the routes, by file name.
+
+    These are the main configuration, the Lua scripts and the error pages. The configuration's ``description`` is a
+    checksum of them, from which the agent can tell whether a running HAProxy is outdated.
+
+    Args:
+        queue_timeout_ms: how long a request may wait for its service to have a task.
+        crowd: the limit on one client's connections and open requests, and on one route's queued requests.
+        local_clients: the subnets that may use host names in .localhost and .internal, as the node itself can.
+    """
     queue_script = route_entry.LUA_FIELDS + _QUEUE_SCRIPT.replace("QUEUE_TIMEOUT_MS", str(queue_timeout_ms))
     access_script = access_checks.script(queue_timeout_ms)
     main = _MAIN.replace("CROWD", str(crowd))
@@ -357,27 +384,29 @@ def fixed_files(queue_timeout_ms: int, crowd: int, local_clients: Iterable[str])
         QUEUE_SCRIPT_FILE: queue_script,
         ACCESS_SCRIPT_FILE: access_script,
         CONFIG_FILE: f"global\n  description {checksum}\n  nbthread {threads}\n{main}",
-        f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",  # read last, so errors in others are still printed
+        # This file is read last, so errors in the other files are still printed.
+        f"{BACKENDS_DIRECTORY}/quiet.cfg": "global\n  quiet\n",
     }
 
 
 def preparing_config(text: str) -> str:
-    """Returns the main file for a process that has no routes or certificates yet, and so must not take clients.
+    """Returns a variant of the main configuration `text` with which HAProxy accepts no clients yet.
 
-    They wait in the backlog of the ports until it reloads. HAProxy cannot start with a paused frontend.
+    HAProxy first starts with this variant, because it has no routes or certificates and cannot start with a paused
+    frontend. Clients wait in the listen backlog of the ports until HAProxy reloads with the normal configuration.
     """
-    # It accepts certificates only for a list that some listener uses.
+    # HAProxy accepts certificates only for a list that some listener uses.
     private = f'bind "$SUCCESSOR_SOCKET" ssl crt-list {CERTIFICATE_LIST} strict-sni'
     return f"{text.replace(_LISTENERS, private)}\nglobal\n  description {PREPARING}\n"
 
 
 def server_options(server: ServerKey) -> str:
-    """Returns what follows a server's address, in a file or a command."""
+    """Returns the options that follow a server's address in a backend's file or an ``add server`` command."""
     return f"{_POOL_OPTIONS} {_H2C_OPTIONS}" if server.is_h2c else _POOL_OPTIONS
 
 
 def backend_file(backend: str, servers: Iterable[tuple[ServerKey, str, int]] = ()) -> tuple[str, str]:
-    """Returns the name and content of a backend's file, given the key, address and weight of each server."""
+    """Returns the file name and content of a backend's configuration, given each server's key, address and weight."""
     return f"{BACKENDS_DIRECTORY}/{backend}.cfg", (
         f"backend {backend} from route\n  {_SUCCESSOR_SERVER} weight 0\n"
         f"  use-server {SUCCESSOR} if {{ var(txn.is_passed_on) -m found }}\n"
@@ -389,5 +418,5 @@ def backend_file(backend: str, servers: Iterable[tuple[ServerKey, str, int]] = (
 
 
 def lines_text(entries: Mapping[str, str]) -> str:
-    """Returns the content of a map, or of the list of certificates."""
+    """Formats entries as ``KEY VALUE`` lines, the file format of HAProxy's maps and of its certificate list."""
     return "".join(f"{key} {value}\n" for key, value in entries.items())

@@ -1,6 +1,7 @@
-"""Breaks HAProxy's connections to a task, so that it answers their requests as if the task had crashed.
+"""Aborts HAProxy's TCP connections to a task in the kernel, so that HAProxy reacts as if the task had crashed.
 
-With ``shutdown sessions``, HAProxy 3.0 closes the client's connection instead of sending 502.
+HAProxy's own ``shutdown sessions`` is not equivalent: in version 3.0, it closes the client's connection instead of
+sending 502.
 
 Source: sock_diag(7).
 """
@@ -20,18 +21,19 @@ from orch_network.kernel.netlink import NetlinkSocket, Request
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _ESTABLISHED: Final = 1 << 1
-#: Of inet_diag_req_v2: the family, the protocol, the states and the socket's ID.
+#: The layout of struct inet_diag_req_v2: the family, the protocol, the states and the socket's ID.
 _REQUEST: Final = struct.Struct("=BB2xI48s")
-#: Of inet_diag_msg: the socket's ID and its user.
+#: Extracts the socket's ID and its owner's user ID from struct inet_diag_msg.
 _RESPONSE: Final = struct.Struct("=4x48s12xI")
-#: Of a socket's ID: the remote port and address.
+#: Extracts the remote port and address from a socket's ID.
 _REMOTE: Final = struct.Struct("!2xH16x16s12x")
 
 
 def abort_connections(address: str, user_id: int) -> int:
-    """Aborts a user's connections to ``IPV4:PORT`` or ``[IPV6]:PORT``, and returns their number.
+    """Aborts a Unix user's established TCP connections to an address, given as ``IPV4:PORT`` or ``[IPV6]:PORT``.
 
-    That is 0 if the kernel was built without CONFIG_INET_DIAG_DESTROY.
+    Returns:
+        The number of aborted connections. It is 0 if the kernel was built without CONFIG_INET_DIAG_DESTROY.
     """
     host, _, port = address.rpartition(":")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -43,7 +45,7 @@ def abort_connections(address: str, user_id: int) -> int:
     already_closed = frozenset({errno.ENOENT, errno.ESTALE})
     count = 0
     with suppress(KernelError), closing(NetlinkSocket(_NETLINK_SOCK_DIAG)) as netlink:
-        # The kernel filters only by the port.
+        # The kernel filters only by port, so the address and the user are compared here.
         for found in netlink.dump(Request("list connections", _SOCK_DIAG_BY_FAMILY, 0, body(remote))):
             socket_id, owner = _RESPONSE.unpack_from(found)
             if owner == user_id and _REMOTE.unpack(socket_id) == _REMOTE.unpack(remote):

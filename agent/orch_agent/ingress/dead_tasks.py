@@ -1,8 +1,9 @@
-"""Decides when the open requests to a task can no longer finish. Performs no I/O.
+"""Decides when to abort the proxy's open requests to a task that can no longer answer them. Performs no I/O.
 
-A silent node is only a suspect: its link may be slow, so its requests continue. TCP keepalive ends a dead connection
-that has nothing to send. But the kernel repeats unacknowledged data for 15 minutes, so the agent must end those
-requests.
+When a node stops answering pings (it is "silent"), its link may only be slow, so the requests to its tasks continue.
+They are aborted once the node has been silent for so long that it counts as lost, or the leader no longer lists the
+task. TCP keepalive ends a dead connection that has nothing to send. But the kernel retransmits unacknowledged data for
+15 minutes, so the agent must abort such requests.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ from orch_proto.dispatcher_pb2 import ServiceEndpoints
 
 
 class DeadTasks:
-    """The tasks of one backend that are on a lost node, or that the leader no longer lists."""
+    """Tracks the dead tasks of one HAProxy backend, and when to abort the open requests to each.
+
+    A task counts as dead if it is on a lost node, or if the leader no longer lists it.
+    """
 
     def __init__(self) -> None:
         self._suspects: set[str] = set()
         self._dead: set[str] = set()
-        #: When each task's requests end, on the monotonic clock.
+        #: When to abort the open requests to each dead task, on the monotonic clock.
         self._due_s: dict[str, float] = {}
 
     def update(
@@ -31,7 +35,17 @@ class DeadTasks:
         lost_nodes: Collection[str],
         now_s: float,
     ) -> None:
-        """Takes the tasks that have servers, those that may get new requests, and the addresses of the lost nodes."""
+        """Determines which tasks are dead now, and schedules the abort of their open requests.
+
+        The abort is due at once if the task's node is lost or was silent, and otherwise after a grace period.
+
+        Args:
+            task_ids: the tasks that have a server in the backend.
+            endpoints: the tasks that may get new requests.
+            service: the service with all tasks that the leader lists for it.
+            lost_nodes: the data-path addresses of the lost nodes.
+            now_s: the current time on the monotonic clock.
+        """
         gone = set(task_ids).difference(each.task_id for each in endpoints)
         lost = set()
         if gone or lost_nodes:
@@ -43,13 +57,16 @@ class DeadTasks:
         for task_id in dead - self._dead:
             if task_id in lost or task_id in self._suspects:
                 self._due_s[task_id] = now_s
-            else:  # it may have exited normally, and a slow client may still be reading its last response
+            else:  # The task may have exited normally, and a slow client may still be reading its last response.
                 self._due_s[task_id] = now_s + defaults.ROUTE_LAST_RESPONSE_MS / 1000
         self._dead = dead
         self._suspects = {each.task_id for each in endpoints if each.is_silent}
 
     def take_due(self, now_s: float) -> set[str]:
-        """Returns the tasks whose requests must end now. Each comes once, since a lost node may only block pings."""
+        """Returns the IDs of the dead tasks whose open requests must be aborted now.
+
+        Each task is returned only once, because a node that seems lost may only be blocking pings.
+        """
         due = {task_id for task_id, due_s in self._due_s.items() if due_s <= now_s}
         for task_id in due:
             del self._due_s[task_id]

@@ -1,10 +1,12 @@
-"""Changes one running HAProxy by differences, and keeps its files equal to what it has accepted.
+"""Applies incremental changes to one running HAProxy process, and keeps HAProxy's files in sync with them.
 
-The driver starts by reading HAProxy's state, and lasts as long as its connection. After any failure, a new driver
-reads the state again. Since the files hold only what HAProxy has accepted, it can always restart from them.
+A driver starts by reading HAProxy's state, and lasts as long as its connection to the runtime API. After any failure, a
+new driver reads the state again. The files contain only what HAProxy has accepted, so HAProxy can always restart from
+them.
 
 HAProxy can add servers at run time, but new backends need a reload. So it starts with spare backends, and each route
-takes a free one. A server or a backend that is no longer wanted is draining: it stays until its requests have ended.
+takes a free backend, whose servers are the route's tasks. A server or a backend that is no longer wanted is draining:
+it stays until its open requests have ended.
 """
 
 from __future__ import annotations
@@ -38,12 +40,15 @@ log = loggers.get("ingress")
 _ROUTE_ROW: Final = "BACKEND"
 _OPEN_REQUESTS: Final = "scur"
 _COLUMNS: Final = (*COUNTERS, _OPEN_REQUESTS)
-#: Stands for the service of a route that was removed before this driver started.
+#: The placeholder for the service ID of a backend whose route was removed before this driver started.
 _UNKNOWN_SERVICE: Final = ""
 
 
 class RouteNetwork(Protocol):
-    """Connects HAProxy to the tasks; see `orch_agent.network.route_endpoints.RoutedTasks`."""
+    """The interface through which the driver finds the tasks of routes, and gets addresses for HAProxy to reach them.
+
+    `orch_agent.network.route_endpoints.RoutedTasks` implements it.
+    """
 
     haproxy_user_id: int
     lost_nodes: frozenset[str]
@@ -54,47 +59,50 @@ class RouteNetwork(Protocol):
     async def set_route_targets(
         self, service_id: str, targets: Collection[tuple[str, int]]
     ) -> dict[tuple[str, int], str]:
-        """Replaces the (task ID, port) pairs of a service that HAProxy can connect to, and returns their addresses."""
+        """Sets which (task ID, port) pairs of a service HAProxy can connect to, and returns each pair's address."""
 
     async def reserve_sources(self, network_ids: Collection[str]) -> Collection[str]:
-        """Returns the addresses from which the tasks of these networks connect. No other network gets them."""
+        """Reserves and returns the source addresses from which the tasks of these networks connect to HAProxy.
+
+        No other network gets these addresses while they are reserved.
+        """
 
     async def release_sources(self) -> None:
-        """Gives up the addresses that the latest `reserve_sources` has not returned."""
+        """Releases the reserved source addresses, except those that the latest `reserve_sources` returned."""
 
 
 @dataclass(slots=True)
 class Server:
-    """A server that exists in HAProxy."""
+    """The address and weight of an HAProxy server, which stands for one port of one task."""
 
     address: str
-    #: 0 while it is disabled.
+    #: The load-balancing weight, or 0 while the server is disabled.
     weight: int = 0
 
 
 @dataclass(slots=True)
 class Backend:
-    """A backend that has a route, or still has servers or requests."""
+    """An HAProxy backend that is in use: it serves a route, or still has the servers or requests of a removed route."""
 
     name: str
-    #: None if the route was removed before this driver started.
+    #: The backend's route, or None if the route was removed before this driver started.
     route: RouteKey | None = None
     servers: dict[ServerKey, Server] = field(default_factory=dict)
-    #: The servers that are to be deleted.
+    #: The servers that are to be deleted once their open requests have ended.
     draining: set[ServerKey] = field(default_factory=set)
-    #: The tasks that stop as soon as they have no connections.
+    #: The IDs of the tasks that stop as soon as they have no connections.
     stopping: Collection[str] = ()
-    #: Whether a user has stopped its service.
+    #: Whether a user has stopped the route's service.
     is_stopped: bool = False
     dead: DeadTasks = field(default_factory=DeadTasks)
-    #: When the route was removed, on the monotonic clock, or None.
+    #: When the route was removed, on the monotonic clock. None while the route exists.
     removed_at_s: float | None = None
 
 
 def _ports(
     route: Route, endpoints: Sequence[RouteEndpoint], service: dispatcher.ServiceEndpoints
 ) -> dict[RouteEndpoint, int]:
-    """Returns the tasks that take a route's requests, with their ports."""
+    """Returns the port on which each task serves a route, leaving out the tasks that do not serve it."""
     ports = {endpoint: desired.port_of(route, endpoint, service) for endpoint in endpoints}
     return {endpoint: port for endpoint, port in ports.items() if port}
 
@@ -106,7 +114,7 @@ def _servers(
     ports: Mapping[RouteEndpoint, int],
     addresses: Mapping[tuple[str, int], str],
 ) -> dict[ServerKey, Server]:
-    """Returns a server for each of a route's tasks to which the network has given an address."""
+    """Returns the HAProxy servers that a route should have: one for each task that has an entry in `addresses`."""
     reachable = {task: port for task, port in ports.items() if (task.task_id, port) in addresses}
     weights = desired.weights(list(reachable), service.canary if service.HasField("canary") else None)
     servers = {}
@@ -117,14 +125,15 @@ def _servers(
 
 
 class Driver:
-    """The state of one HAProxy process.
+    """Mirrors the backends, servers, maps and certificates of one HAProxy process, and sends changes to it.
 
     Args:
-        api: the connection to it.
-        files: its files.
+        api: the connection to the process.
+        files: HAProxy's directory.
         network: provides the servers' addresses.
-        counted: the counters that have been reported for this process, by backend and row.
-        on_final: gets the last sample of each server and route.
+        counted: the counter values that have already been reported for this process, by backend name and server name
+            ("BACKEND" for the route as a whole). The driver updates it, and it outlives the driver.
+        on_final: called with the last sample of each server and route before it is deleted.
     """
 
     def __init__(
@@ -140,24 +149,24 @@ class Driver:
         self._network = network
         self._counted = counted
         self._on_final = on_final
-        #: Whether the process takes no clients; see `config.preparing_config`.
+        #: Whether the process accepts no clients yet; see `config.preparing_config`.
         self.is_preparing = True
-        #: The backends that are in use, by name, and the names of the others.
+        #: The backends that are in use, by name. `free` has the names of the spare backends.
         self.backends: dict[str, Backend] = {}
         self.free: list[str] = []
-        #: The backends of each service, including those of removed routes.
+        #: The backends of each service, by service ID and backend name. It includes those of removed routes.
         self._by_service: dict[str, dict[str, Backend]] = {}
-        #: The services that have a draining server or backend.
+        #: The IDs of the services that have a draining server or backend.
         self.draining: set[str] = set()
         self.maps = {name: Map(api, name) for name in MAPS}
         self.routes = RouteTable(self.maps)
         self.certificates = CertificateList(api, files)
-        #: The keys that each backend has in the map of cookies.
+        #: The keys that each backend has in the map of sticky cookies.
         self._sticky_keys: dict[str, set[str]] = {}
         self._unsaved_backends: set[str] = set()
 
     async def read(self) -> None:
-        """Reads the state from HAProxy."""
+        """Initialises the driver with the maps, certificates, backends and servers of the running HAProxy."""
         self.is_preparing = (await self.api.info()).get("description") == config.PREPARING
         for each in self.maps.values():
             await each.read()
@@ -175,7 +184,9 @@ class Driver:
                 continue
             if row[_OPEN_REQUESTS] == "0":
                 self.free.append(name)
-            else:  # it queues requests for a removed route, which must not reach the next one's tasks
+            # The backend still has queued requests for a removed route. They must not reach the tasks of the next route
+            # that would take it.
+            else:
                 self._use(name, _UNKNOWN_SERVICE).removed_at_s = time.monotonic()
                 self.draining.add(_UNKNOWN_SERVICE)
         self._unsaved_backends = {*self.backends, *self.free}
@@ -191,7 +202,10 @@ class Driver:
         return backend
 
     def save(self, extra_backends: int = 0) -> None:
-        """Writes the files that have changed. Extra backends take effect with the next reload."""
+        """Writes the changed backends, maps and certificate list to HAProxy's files.
+
+        Also writes the files of `extra_backends` additional spare backends, which take effect with the next reload.
+        """
         changed, self._unsaved_backends = self._unsaved_backends, set()
         count = len(self.backends) + len(self.free)
         changed.update(f"b{number}" for number in range(count, count + extra_backends))
@@ -208,7 +222,10 @@ class Driver:
     # ---- routes and servers ------------------------------------------------------------------------
 
     async def apply_access_rules(self, services: Iterable[dispatcher.ServiceEndpoints]) -> None:
-        """Applies access rules to the routes that HAProxy has. That needs no network, free backend or reload."""
+        """Updates the access rules of these services' existing routes in HAProxy.
+
+        Unlike `set_service`, this needs neither the network process nor a free backend nor a reload.
+        """
         for service in services:
             for host in filter(is_valid_host, service.protected_hosts):
                 await self.routes.reserve_host(host)
@@ -217,34 +234,38 @@ class Driver:
                     await self._apply_access_rules_to_route(backend, backend.route, service)
         if not (self.maps[ROUTES_MAP].is_saved and self.maps[HOSTS_MAP].is_saved):
             self.save()
-            await self.api.info()  # fails if HAProxy has just restarted, perhaps from the previous files
+            await self.api.info()  # This fails if HAProxy has just restarted, perhaps from the previous files.
 
     async def _apply_access_rules_to_route(
         self, backend: Backend, route: RouteKey, service: dispatcher.ServiceEndpoints
     ) -> None:
         await self.routes.set_access_rules(route, backend.name, service)
-        if not self.routes.can_serve(service, route.host):  # the requests wait for its successor
+        # This process cannot enforce access rules, so the requests wait for the reload.
+        if not self.routes.can_serve(service, route.host):
             await self._queue_requests(backend)
             for key, server in backend.servers.items():
                 await self._set_server(backend, key, replace(server, weight=0))
 
     def missing_backends(self, routes: Collection[RouteKey], service_id: str) -> int:
-        """Returns how many more backends a service needs for its routes."""
+        """Returns how many of a service's routes have no backend yet."""
         return len(set(routes) - {backend.route for backend in self._by_service.get(service_id, {}).values()})
 
     async def set_service(
         self, service_id: str, routes: Mapping[RouteKey, Route], service: dispatcher.ServiceEndpoints
     ) -> bool:
-        """Applies a service's routes and tasks. There must be enough free backends.
+        """Updates HAProxy's backends and servers to match a service's routes and current tasks.
+
+        The caller must ensure that there are enough free backends; see `missing_backends`.
 
         Returns:
-            False if the network refused its new tasks. It then keeps those of its tasks that HAProxy already has.
-            Also False if HAProxy must reload before it can apply access rules.
+            Whether everything was applied. False if the network process refused the service's new tasks, in which case
+            the service keeps those of its tasks that HAProxy already has. Also False if HAProxy must reload before it
+            can enforce the service's access rules.
         """
         present = {backend.route for backend in self._by_service.get(service_id, {}).values()}
         for key in routes.keys() - present:
             backend = self._use(self.free.pop(0), service_id)
-            # HAProxy cannot reset the counters of the previous route.
+            # HAProxy cannot reset the counters left by the backend's previous route, so take them as the baseline.
             self._sample(backend, None, (await self._read_rows(backend.name))[backend.name, _ROUTE_ROW])
             backend.route = key
         endpoints = desired.valid_endpoints(self._network.route_endpoints(service_id))
@@ -284,7 +305,10 @@ class Driver:
         servers: Mapping[ServerKey, Server],
         service: dispatcher.ServiceEndpoints,
     ) -> None:
-        """Changes a backend in an order in which every request either finds an enabled server or is queued."""
+        """Applies a backend's route and servers in HAProxy, or removes its route if `route` is None.
+
+        The commands are ordered so that every request either finds an enabled server or is queued.
+        """
         # Servers are enabled before the route is added, and disabled after it is removed.
         if route is None:
             await self._set_route(backend, None, service)
@@ -310,11 +334,16 @@ class Driver:
         self._sticky_keys[backend.name] = set(entries)
 
     async def _queue_requests(self, backend: Backend) -> None:
-        """Makes new requests wait. Afterwards, the last server can be disabled."""
+        """Makes HAProxy queue new requests for a backend, so that its last server can then be disabled safely.
+
+        If the service is stopped, requests get the maintenance page instead.
+        """
         wait = DRAINING if backend.draining else EMPTY
         await self.maps[QUEUE_MAP].set(backend.name, STOPPED if backend.is_stopped else wait)
         if any(server.weight for server in backend.servers.values()):
-            await self.api.ask("show fd 0")  # waits for all threads, one of which may just have let a request through
+            # This command synchronises with all of HAProxy's threads, one of which may just have let a request pass the
+            # queue.
+            await self.api.ask("show fd 0")
 
     def _targets(self, service_id: str) -> dict[tuple[str, int], str]:
         """Returns the addresses of a service's servers, by task ID and port."""
@@ -360,7 +389,11 @@ class Driver:
                 await self.api.do(f"shutdown sessions server {backend.name}/{key.name}")
 
     async def remove_drained(self, service_id: str) -> None:
-        """Deletes the servers and frees the backends that are no longer wanted, if their requests have ended."""
+        """Deletes a service's draining servers and frees its draining backends, once their requests have ended.
+
+        Also aborts the requests that should no longer be waited for. Call it repeatedly while the service is in
+        `draining`.
+        """
         backends = self._by_service.get(service_id, {})
         targets = self._targets(service_id)
         for backend in [each for each in backends.values() if each.draining or each.removed_at_s]:
@@ -393,13 +426,17 @@ class Driver:
         elif row[_OPEN_REQUESTS] != "0" and await self._has_drained(backend, key, int(row[_OPEN_REQUESTS])):
             await self.api.do(f"shutdown sessions server {name}")
         else:
-            # Connections that were busy have returned to the pool, and would hold up the task's drain. Disabling the
-            # server again closes them.
+            # Connections that were busy have returned to the idle pool, where they would delay the task's connection
+            # draining. Disabling the server again closes them.
             for command in (f"set weight {name} 0", f"enable server {name}", f"disable server {name}"):
                 await self.api.do(command)
 
     async def _has_drained(self, backend: Backend, key: ServerKey, sessions: int) -> bool:
-        """Returns whether a server's time is up, or its task waits only for streams, which may stay open for ever."""
+        """Returns whether to stop waiting for a draining server's open requests, of which there are `sessions`.
+
+        That is the case if its route was removed more than `ROUTE_STOP_DELAY_MS` ago, or if its task is stopping and
+        all remaining requests are WebSockets or event streams, which may stay open for ever.
+        """
         if backend.removed_at_s and time.monotonic() - backend.removed_at_s > defaults.ROUTE_STOP_DELAY_MS / 1000:
             return True
         command = f"show table {config.STREAMS_TABLE} key {backend.name}/{key.name}"
@@ -408,7 +445,7 @@ class Driver:
     # ---- counters ----------------------------------------------------------------------------------
 
     async def samples(self) -> list[Sample]:
-        """Returns a sample of each route and each of its servers."""
+        """Returns how the request counters of each route and server have grown since their previous sample."""
         rows = await self._read_rows()
         samples = []
         for backend in self.backends.values():
@@ -418,7 +455,10 @@ class Driver:
         return samples
 
     async def _read_rows(self, backend: str = "") -> dict[tuple[str, str], dict[str, str]]:
-        """Returns the counters of one backend or all, by backend and row."""
+        """Reads the counters of one backend, or of all backends, from HAProxy's statistics and stick tables.
+
+        The keys are (backend name, server name), with "BACKEND" for the backend as a whole.
+        """
         rows = await self.api.stat(_COLUMNS, backend or "-1")
         for name, times in (await self.api.table(config.TIMES_TABLE, backend)).items():
             rows[name, _ROUTE_ROW] |= times
@@ -439,7 +479,8 @@ class Driver:
         key = (backend.name, server.name if server else _ROUTE_ROW)
         before = self._counted.get(key, Counter())
         in_flight = int(row[_OPEN_REQUESTS])
-        if server is None:  # a request that is just ending may count twice, so this can seem to fall
+        # A request that is just ending may count as both open and finished, which would make the dropped count fall.
+        if server is None:
             now[DROPPED] = max(before[DROPPED], count_dropped(now, in_flight))
         self._counted[key] = now
         return Sample(backend.route, server, now - before, in_flight) if backend.route else None

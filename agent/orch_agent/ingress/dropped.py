@@ -1,7 +1,8 @@
-"""Finds the requests that a task has closed without an answer, and that HAProxy does not count as errors.
+"""Counts dropped requests, which a task has closed without a response, as errors. HAProxy itself does not.
 
-On a reused connection, HAProxy leaves it to the client to repeat such a request, and gives it no status. HAProxy 2.6
-takes every HTTP/2 request for one on a reused connection. So a task that crashed on each request would look healthy.
+If this happens on a reused connection, HAProxy records no status and leaves it to the client to retry. HAProxy 2.6
+treats every HTTP/2 request as if its connection were reused. Without this correction, a task that crashed on each
+request would look healthy.
 """
 
 from __future__ import annotations
@@ -13,20 +14,28 @@ from typing import Final
 
 from orch_agent.ingress.reports import COUNTERS, Sample
 
-#: The further counter of a route as a whole.
+#: The name of the counter of dropped requests, which the agent adds to the sample of a whole route.
 DROPPED: Final = "dropped"
 _STATUSES: Final = tuple(name for name in COUNTERS if name.startswith("hrsp_"))
-#: The other ways in which an attempt at a server ends.
+#: HAProxy's counters for the attempts at a server that end without a status: retries, redispatches, connection errors,
+#: response errors and client aborts.
 _FAILURES: Final = ("wretr", "wredis", "econ", "eresp", "cli_abrt")
 
 
 def count_dropped(counters: Mapping[str, int], in_flight: int) -> int:
-    """Returns how many of a route's requests have ended without any status. A client that leaves gives them one."""
+    """Returns how many of a route's requests have ended without any HTTP status, according to HAProxy's counters.
+
+    Requests that the client aborted are not included, because HAProxy records a status for them.
+    """
     return counters.get("stot", 0) - in_flight - sum(counters.get(name, 0) for name in _STATUSES)
 
 
 def with_dropped_as_errors(samples: Sequence[Sample]) -> list[Sample]:
-    """Takes the samples of a route and then of its servers, and counts the dropped requests as if they had got 502."""
+    """Returns one route's samples with its dropped requests counted as errors, as if they had got 502.
+
+    `samples` has the sample of the whole route first, and then those of its servers. The errors are attributed to the
+    servers that have the most requests without a known outcome.
+    """
     if not samples or not (left := samples[0].increase.get(DROPPED, 0)):
         return list(samples)
     whole, *servers = samples

@@ -1,4 +1,7 @@
-"""The pages with status 503. Anyone may see them, so they name nothing of the cluster, and they load nothing."""
+"""The proxy's own 503 pages, for a service that is unavailable or stopped.
+
+Anyone may see these pages, so they reveal nothing about the cluster, and they load no other resources.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +38,10 @@ FILES: Final = {
     ),
 }
 _HTML: Final = 'status 503 content-type "text/html; charset=utf-8" hdr Cache-Control no-store'
-#: The responses, in HAProxy's syntax.
+#: The responses for an unavailable service and for a stopped service, in HAProxy's syntax.
 DOWN: Final = f'{_HTML} hdr Retry-After 5 file "$DIRECTORY/down.html"'
 MAINTENANCE: Final = f'{_HTML} hdr Retry-After 60 file "$DIRECTORY/maintenance.html"'
-#: What precedes the text of a short response that no cache may store.
+#: The arguments of HAProxy's "return" action for a short, uncacheable plain-text response. The text follows them.
 TEXT: Final = "content-type text/plain hdr Cache-Control no-store string"
-#: The same, for a text with expressions.
+#: The variant of `TEXT` for a text that contains HAProxy expressions.
 TEMPLATE: Final = TEXT.replace("string", "lf-string")

@@ -1,4 +1,7 @@
-"""The parts of HAProxy's configuration for the balancers in front of a node. See docs/decisions/0105-balancers.md."""
+"""The parts of HAProxy's configuration that support external load balancers in front of a node.
+
+They implement the PROXY protocol and the readiness endpoint. See docs/decisions/0105-balancers.md.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +12,20 @@ from orch_agent.ingress.error_pages import TEXT
 from orch_agent.ingress.maps import SETTINGS_MAP, TRUSTED_MAP
 from orch_network.limits import UPLINK_POOL
 
-#: The values in the map of trusted proxies: one that speaks HTTP, one that sends a PROXY header, and a network's tasks.
+#: The values in the map of trusted proxies: an HTTP proxy, a load balancer that sends a PROXY header, and the tasks of
+#: a trusted network.
 HTTP_PROXY, BALANCER, NETWORK = "on", "balancer", "network"
-#: The key in the map of settings that makes the node ready.
+#: The key in the settings map whose presence makes the readiness check succeed.
 READY: Final = "ready"
 READY_PATH: Final = "/.well-known/orch/ready"
-#: When somebody last found the node ready, in Unix seconds.
+#: The HAProxy variable with the time of the last successful readiness check, in Unix seconds.
 CHECKED_VARIABLE: Final = "proc.checked"
-#: These replace the destination port of a PROXY header, which is the balancer's. They say which listener took the
-#: connection. Unlike a variable, the port reaches the successor.
+#: Pseudo-ports that record whether a connection with a PROXY header arrived on the HTTP or the HTTPS listener. They
+#: replace the header's destination port, which is the load balancer's. Unlike a variable, the port survives when an old
+#: process forwards a request to its successor after a reload.
 BALANCED_HTTP_PORT, BALANCED_HTTPS_PORT = 1, 2
 
-#: These read a PROXY header. They run once for each connection.
+#: The rules that read the PROXY header of a load balancer. They run once for each connection.
 PROXY_PROTOCOL: Final = f"""\
 acl sends_header var(sess.peer) -m str {BALANCER}
   acl balanced dst_port {BALANCED_HTTP_PORT} {BALANCED_HTTPS_PORT}
@@ -37,7 +42,7 @@ acl sends_header var(sess.peer) -m str {BALANCER}
   tcp-request session track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
   tcp-request session reject if {{ sc0_conn_cur gt CROWD }}"""
 
-#: These answer a health check, and note its time.
+#: The rules that answer a readiness check, and record the time of a successful check.
 READINESS: Final = rf"""http-request return status 200 {TEXT} "ready\n" if {{ path {READY_PATH} }} \
 {{ str({READY}),map({SETTINGS_MAP}) -m found }} {{ date,set-var({CHECKED_VARIABLE}) -m found }}
   http-request return status 503 {TEXT} "not ready\n" if {{ path {READY_PATH} }}"""

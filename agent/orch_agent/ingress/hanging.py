@@ -1,4 +1,7 @@
-"""Finds the requests to tasks that hang. The proxy waits an hour for a response, so it counts no errors for them."""
+"""Detects tasks that accept requests but never answer them, from the proxy's counters.
+
+The proxy waits an hour for a response, so its own error counters do not show that a task hangs.
+"""
 
 from __future__ import annotations
 
@@ -12,30 +15,33 @@ from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.reports import COUNTERS, Sample
 from orch_proto import defaults
 
-#: These show that a task has answered, or that the trouble lies in connecting to it.
+#: The counters whose growth rules out a hang: the task has answered, or the proxy has trouble connecting to it.
 _REACTIONS: Final = frozenset(COUNTERS) - {"stot", "cli_abrt"}
 _FEWEST_REQUESTS: Final = 3
 
 
 @dataclass(slots=True)
 class _Silence:
-    """The requests that a task has got since its last answer."""
+    """A period in which a task has received a route's requests but has answered none."""
 
     since_s: float
     requests: int = 0
     counted: int = 0
-    #: Whether a client has given up. While all wait, they may expect a slow answer, as in long polling.
+    #: Whether a client has given up. As long as all clients wait, they may expect a slow answer, as in long polling.
     is_abandoned: bool = False
 
 
 class HangDetector:
-    """Remembers the tasks that owe an answer."""
+    """Detects hanging tasks by tracking how long each has received requests without answering any."""
 
     def __init__(self) -> None:
         self._silences: dict[tuple[RouteKey, ServerKey], _Silence] = {}
 
     def unanswered(self, samples: Sequence[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
-        """Takes a sample of every server, and returns the newly unanswered requests by route and revision."""
+        """Returns how many requests newly count as unanswered because their task hangs, by route and revision.
+
+        `samples` must have the latest sample of every route and server. Each request is counted only once.
+        """
         found: Counter[tuple[RouteKey, int]] = Counter()
         before, self._silences = self._silences, {}
         unconnected = {each.route for each in samples if _fails_to_connect(each)}
@@ -49,7 +55,9 @@ class HangDetector:
             silence.requests += sample.increase.get("stot", 0)
             silence.is_abandoned |= "cli_abrt" in sample.increase
             limit_ms = _limit_ms(sample.server, silence)
-            is_asked = bool(sample.increase)  # time alone must not turn a few long uploads into errors
+            # Only new activity counts as evidence: the passing of time alone must not turn a few long uploads into
+            # errors.
+            is_asked = bool(sample.increase)
             if is_asked and silence.requests >= _FEWEST_REQUESTS and now_s - silence.since_s >= limit_ms / 1000:
                 found[sample.route, sample.server.spec_version] += silence.requests - silence.counted
                 silence.counted = silence.requests
@@ -57,12 +65,19 @@ class HangDetector:
 
 
 def _limit_ms(server: ServerKey, silence: _Silence) -> float:
-    """A gRPC stream need not begin its response before it has a message, and clients end it by giving up."""
+    """Returns how long a task may answer nothing before it counts as hanging.
+
+    The limit is shorter once a client has given up. It is more generous for HTTP/2, because a gRPC stream need not
+    begin its response before it has a message, and clients normally end a stream by cancelling it.
+    """
     if server.is_h2c:
         return defaults.ROUTE_PATIENT_HANG_MS if silence.is_abandoned else math.inf
     return defaults.ROUTE_HANG_MS if silence.is_abandoned else defaults.ROUTE_PATIENT_HANG_MS
 
 
 def _fails_to_connect(sample: Sample) -> bool:
-    """A client that leaves counts as 4xx for the route if a task has its request. Before that, it has no status."""
+    """Returns whether the sample of a whole route shows that clients gave up before HAProxy had reached any task.
+
+    HAProxy counts a client's abort as 4xx once a task has the request, and as "other" before that.
+    """
     return sample.server is None and "hrsp_other" in sample.increase and "hrsp_4xx" not in sample.increase

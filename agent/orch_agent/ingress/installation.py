@@ -1,4 +1,4 @@
-"""Finds HAProxy on the host, and checks that it is suitable."""
+"""Finds the HAProxy executable on the host, and checks that its version and build options are sufficient."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from typing import Final
 
 from orch_agent.errors import CannotServe
 
-#: ``add server`` was experimental before.
+#: The oldest supported version of HAProxy. In earlier versions, ``add server`` was experimental.
 _OLDEST: Final = (2, 6)
 _INSTALL: Final = "run apt install haproxy"
 
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """A usable HAProxy, and the user that runs it."""
+    """The path and version of a usable HAProxy executable, and the unprivileged user to run it as."""
 
     path: str
     version: str
@@ -31,10 +31,12 @@ class Installation:
 
 
 def find_haproxy() -> Installation:
-    """Returns the installed HAProxy. It is only run if its file has changed.
+    """Finds the installed HAProxy and the unprivileged user to run it as.
+
+    The output of ``haproxy -vv`` is cached until the executable changes.
 
     Raises:
-        CannotServe: it is missing or unsuitable.
+        CannotServe: HAProxy is missing, cannot be run, is too old or lacks a feature, or there is no such user.
     """
     path = shutil.which("haproxy", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin")
     if path is None:
@@ -43,7 +45,7 @@ def find_haproxy() -> Installation:
         version = usable_version(_build_options(path, Path(path).stat().st_ctime_ns))
     except (OSError, subprocess.SubprocessError) as error:
         raise CannotServe(f"cannot run {path}: {error}; {_INSTALL} --reinstall") from error
-    for name in ("orch-proxy", "haproxy"):  # the installer's user, or else the package's
+    for name in ("orch-proxy", "haproxy"):  # the user that orch's installer creates, or else that of HAProxy's package
         with suppress(KeyError):
             account = pwd.getpwnam(name)
             if account.pw_uid != 0:
@@ -52,7 +54,7 @@ def find_haproxy() -> Installation:
 
 
 def refuse_rootless() -> Installation:
-    """Takes the place of `find_haproxy` on a rootless node."""
+    """Always raises `CannotServe`. It replaces `find_haproxy` on a rootless node, which cannot serve routes."""
     raise CannotServe("its orchd runs without root; run orchd as root, or publish a port instead")
 
 
@@ -62,7 +64,11 @@ def _build_options(path: str, _changed_at_ns: int) -> str:
 
 
 def usable_version(build_options: str) -> str:
-    """Returns the version from the output of ``haproxy -vv``, or raises `CannotServe`."""
+    """Returns HAProxy's version, given the output of ``haproxy -vv``.
+
+    Raises:
+        CannotServe: HAProxy is too old, or was built without Lua, TLS or PCRE.
+    """
     found = re.match(r"HA-?Proxy version ((\d+)\.(\d+)\S*)", build_options)
     if found is None or (int(found[2]), int(found[3])) < _OLDEST:
         raise CannotServe(f"HAProxy {found[1] if found else 'on this node'} is too old; install version 2.6 or later")

@@ -1,7 +1,8 @@
-"""Becomes HAProxy: ``python -m orch_agent.ingress.launcher DIRECTORY``.
+"""The launcher that opens HAProxy's sockets, drops root privileges and executes HAProxy.
 
-The keeper runs this as root and holds the ports, so connections wait while HAProxy restarts. HAProxy gets all its
-sockets as descriptors, and can read its directory but not change it.
+The keeper (the node's container shim) runs it as root, with ``python -m orch_agent.ingress.launcher DIRECTORY``. The
+keeper also keeps the listening sockets open, so connections wait while HAProxy restarts. HAProxy inherits all its
+sockets as file descriptors, and can read its directory but not change it.
 """
 
 from __future__ import annotations
@@ -18,19 +19,22 @@ from orch_kernel import process
 from orch_kernel.fdstore import FdStore
 
 LAUNCH_FILE: Final = "launch.json"
-#: `orch_network.host.port_reservations` recognises the process by this name.
+#: The main configuration file. `orch_network.host.port_reservations` recognises HAProxy's process by this name.
 CONFIG_FILE: Final = "orch-routes.cfg"
-#: It has a file for each backend, so that a change of one server rewrites little.
+#: The directory with a configuration file for each backend, so that changing one server rewrites only a small file.
 BACKENDS_DIRECTORY: Final = "backends"
 RUNTIME_SOCKET: Final = "runtime.sock"
-#: It belongs to HAProxy's user.
+#: The socket through which an old HAProxy process forwards requests to the new one after a reload. Forward-auth
+#: subrequests use it too. It belongs to HAProxy's user.
 SUCCESSOR_SOCKET: Final = "successor.sock"
 SOCKET_VARIABLES: Final = ("HTTP_SOCKETS", "HTTPS_SOCKETS", "SUCCESSOR_SOCKET", "RUNTIME_SOCKET")
 _BACKLOG: Final = 4096
 
 
 def bind_port(port: int) -> list[socket.socket]:
-    """Binds a port once for each address family, so that IPv4 clients do not appear with IPv6 addresses.
+    """Returns TCP sockets that are bound to a port on all addresses, one for IPv4 and one for IPv6.
+
+    With a single dual-stack socket, IPv4 clients would appear with IPv6 addresses.
 
     Raises:
         OSError: the port is in use.
@@ -76,10 +80,10 @@ def _drop_privileges(user_id: int, group_id: int) -> None:
 
 
 def main(directory: str) -> None:
-    """Opens the sockets, gives up all privileges and executes HAProxy."""
+    """Opens HAProxy's sockets, drops all privileges and replaces this process with HAProxy."""
     os.chdir(directory)
     os.umask(0o077)
-    os.setpgid(0, 0)  # so that the agent can end all of HAProxy's processes
+    os.setpgid(0, 0)  # A process group of its own lets the agent kill all of HAProxy's processes.
     launch = json.loads(Path(LAUNCH_FILE).read_bytes())
     keeper = FdStore.from_environment()
     sockets = keeper.restore()
@@ -89,7 +93,7 @@ def main(directory: str) -> None:
             keeper.put(name, sockets[name])
     sockets["SUCCESSOR_SOCKET"] = _listen_at(SUCCESSOR_SOCKET, launch["user_id"])
     sockets["RUNTIME_SOCKET"] = _listen_at(RUNTIME_SOCKET, os.geteuid())
-    # HAProxy's user may not be allowed to enter the directories above.
+    # HAProxy gets its directory as a descriptor, because its user may not be allowed to enter the parent directories.
     fd = os.open(".", os.O_PATH)
     os.set_inheritable(fd, True)  # noqa: FBT003 -- the standard library's signature
     os.chdir("/")

@@ -1,4 +1,7 @@
-"""HAProxy's maps, which hold whatever changes without a reload, and the agent's copy of them."""
+"""The names of HAProxy's maps, and the agent's copy of a map.
+
+Maps are HAProxy's key-value tables. They contain the routes and the other settings that change without a reload.
+"""
 
 from __future__ import annotations
 
@@ -7,48 +10,49 @@ from typing import Final
 
 from orch_agent.ingress.runtime_api import RuntimeApi
 
-#: ``HOST/PATH/`` to an `orch_agent.ingress.route_entry.RouteEntry`. The longest key wins.
+#: Maps ``HOST/PATH/`` to an `orch_agent.ingress.route_entry.RouteEntry`. The longest matching key wins.
 ROUTES_MAP: Final = "routes.map"
-#: The routed hosts. A wildcard does not apply to them, whatever their paths.
+#: Lists the hosts that have routes. Wildcard routes never apply to these hosts, even for paths that have no route.
 HOSTS_MAP: Final = "hosts.map"
-#: See `orch_agent.ingress.access_rules.entries`. The longest key wins.
-#: The file keeps its old name, which a running proxy knows it by.
+#: Contains the access rules; see `orch_agent.ingress.access_rules.entries`. The longest matching key wins. The file
+#: keeps its old name, because a running proxy identifies the map by that name.
 ACCESS_RULES_MAP: Final = "guards.map"
-#: For each sticky backend: ``BACKEND`` to ``NAME@BACKEND`` with its cookie's name, ``VALUE@BACKEND`` to a server,
-#: and ``SERVER/NAME@BACKEND`` to that server's cookie.
+#: Has three kinds of entries for each backend with sticky sessions, where NAME and VALUE are those of the cookie:
+#: ``BACKEND`` to ``NAME@BACKEND``, ``VALUE@BACKEND`` to a server, and ``SERVER/NAME@BACKEND`` to that server's cookie.
 STICKY_MAP: Final = "sticky.map"
 SETTINGS_MAP: Final = "settings.map"
 TRUSTED_MAP: Final = "trusted.map"
-#: The backends without an enabled server, whose requests are queued. HAProxy's own count of servers will not do: it
-#: changes a moment apart from the balancer, and a request in between gets 503.
+#: Lists the backends without an enabled server, whose requests are queued. HAProxy's own count of servers is
+#: unsuitable: it does not change atomically with the load balancing, and a request in between gets 503.
 #: The file keeps its older name, because the agent also edits the map of a proxy that an earlier version started.
 QUEUE_MAP: Final = "holding.map"
-#: Its values. A replacement may have to wait for a draining task, so requests then wait twice as long.
-#: Those for a stopped service are answered at once.
+#: The values in the queue map. With DRAINING, requests wait twice as long as with EMPTY, because a replacement may have
+#: to wait for a draining task. With STOPPED, the service is stopped and requests are answered at once.
 EMPTY, DRAINING, STOPPED = "empty", "draining", "stopped"
-#: The files are written in this order, so access rules are saved before the route that names them.
+#: All maps, in the order in which their files are written. Access rules are saved before the route that refers to them.
 MAPS: Final = (ACCESS_RULES_MAP, SETTINGS_MAP, TRUSTED_MAP, STICKY_MAP, ROUTES_MAP, HOSTS_MAP, QUEUE_MAP)
 
 
 class Map:
-    """One map of a running HAProxy."""
+    """The agent's copy of one map of a running HAProxy. Each change is applied to both the copy and HAProxy."""
 
     def __init__(self, api: RuntimeApi, name: str) -> None:
         self._api = api
         self._name = name
         self.entries: dict[str, str] = {}
-        #: False if the process has an older configuration. Only the file then changes, for the next process.
+        #: Whether the process has this map. If its configuration is too old, only the file is changed, for the next
+        #: process.
         self.exists = False
         self.is_saved = False
 
     async def read(self) -> None:
-        """Reads the entries from HAProxy."""
+        """Replaces the copy with the entries that HAProxy has, and records in `exists` whether HAProxy has the map."""
         entries = await self._api.map_entries(self._name)
         self.exists = entries is not None
         self.entries = entries or {}
 
     async def set(self, key: str, value: str | None) -> None:
-        """Adds or changes an entry. None removes it."""
+        """Adds or changes a map entry, or removes it if `value` is None."""
         if self.entries.get(key) == value:
             return
         if value is None:
@@ -65,19 +69,19 @@ class Map:
             await self._api.do(command)
 
     async def set_all(self, entries: Mapping[str, str]) -> None:
-        """Sets these entries in order, and then removes the others."""
+        """Makes the map equal to `entries`: sets them in order, and then removes all other keys."""
         for key in [*entries, *(self.entries.keys() - entries.keys())]:
             await self.set(key, entries.get(key))
 
     async def add_many(self, entries: Mapping[str, str]) -> None:
-        """Adds new entries in order."""
+        """Adds entries to the map in order, in batches. Their keys must not exist yet."""
         if self.exists:
             await self._api.add_entries(self._name, entries)
         self.entries |= entries
         self.is_saved = False
 
     async def remove_many(self, keys: Collection[str]) -> None:
-        """Removes entries in one step."""
+        """Removes these keys from the map atomically, by replacing the whole map."""
         if not keys:
             return
         for key in keys:

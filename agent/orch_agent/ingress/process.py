@@ -1,4 +1,7 @@
-"""Starts and stops HAProxy through the keeper, and finds out why it cannot run."""
+"""Starts, reloads and stops HAProxy, and diagnoses why it cannot run.
+
+HAProxy is a child of the keeper (the node's container shim), so it keeps running while the agent restarts.
+"""
 
 from __future__ import annotations
 
@@ -43,22 +46,22 @@ POLL_S: Final = 0.02
 
 @dataclass(frozen=True, slots=True)
 class HaproxyOptions:
-    """How HAProxy is run."""
+    """The settings with which the agent runs HAProxy."""
 
-    #: For HTTP and for HTTPS.
+    #: The ports for HTTP and for HTTPS.
     ports: tuple[int, int] = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
     backends: int = defaults.PROXY_BACKENDS
     queue_timeout_ms: int = defaults.ROUTE_QUEUE_TIMEOUT_MS
     crowd: int = defaults.PROXY_CROWD
     start_ms: int = defaults.PROXY_START_MS
-    #: The subnets that may use names in .localhost and .internal, as the node itself does.
+    #: The subnets that may use host names in .localhost and .internal, as the node itself can.
     local_clients: tuple[str, ...] = ()
-    #: Raises `CannotServe` if the node cannot run HAProxy.
+    #: Returns the installed HAProxy, or raises `CannotServe` if the node cannot run it.
     find: Callable[[], Installation] = find_haproxy
 
 
 def is_port_free(port: int) -> bool:
-    """Returns whether HAProxy could bind a port. The test does not keep other servers from binding it."""
+    """Returns whether HAProxy could bind a TCP port. The check does not keep other servers from binding the port."""
     try:
         for sock in bind_port(port):
             sock.close()
@@ -68,42 +71,43 @@ def is_port_free(port: int) -> bool:
 
 
 def _has_handler(pid: int, number: int) -> bool:
-    """Returns whether a process catches a signal; see proc_pid_status(5)."""
+    """Returns whether a process has installed a handler for a signal; see proc_pid_status(5)."""
     mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
     return bool(int(mask, 16) >> (number - 1) & 1)
 
 
 class HaproxyFiles:
-    """HAProxy's directory. It is on a tmpfs, and only root and HAProxy's group can read it."""
+    """Manages the files in HAProxy's directory. It is on a tmpfs, and only root and HAProxy's group can read it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def has(self, name: str) -> bool:
-        """Returns whether a file exists."""
+        """Returns whether a file exists in HAProxy's directory."""
         return (self.directory / name).exists()
 
     def write(self, name: str, text: str) -> None:
-        """Replaces a file."""
+        """Atomically creates or replaces a file in HAProxy's directory, readable by HAProxy's group."""
         with replacing(self.directory / name, durable=False) as stream:
             os.fchown(stream.fileno(), -1, self.directory.stat().st_gid)
             os.fchmod(stream.fileno(), 0o640)
             stream.write(text.encode())
 
     def keep_certificates(self, names: Collection[str]) -> None:
-        """Deletes all other certificates."""
+        """Deletes the PEM files in HAProxy's directory that are not in `names`."""
         for path in self.directory.glob("*.pem"):
             if path.name not in names:
                 path.unlink()
 
 
 class HaproxyProcess:
-    """The process, which the keeper runs while `LAUNCH_FILE` exists.
+    """Controls the life cycle of the node's HAProxy process, which the keeper runs while `LAUNCH_FILE` exists.
 
     Args:
-        directory: for HAProxy's files, on a tmpfs.
-        keep_running: tells the keeper to run HAProxy, or else to close its ports and not to restart it.
-        options: how HAProxy is run.
+        directory: the directory for HAProxy's files, on a tmpfs.
+        keep_running: with True, tells the keeper (the container shim) to run HAProxy. With False, tells it to close
+            HAProxy's ports and not to restart HAProxy.
+        options: the settings with which HAProxy is run.
     """
 
     def __init__(
@@ -116,7 +120,8 @@ class HaproxyProcess:
         #: Why this node cannot serve routes, and what to do about it. Empty if it can.
         self.problem = ""
         self._haproxy: Installation | None = None
-        #: The program that uses each port, and when it was looked up, which means reading all of /proc.
+        #: For each busy port, the process that uses it and the time of the lookup. This is cached because a lookup
+        #: reads all of /proc.
         self._used_by: dict[int, tuple[str, float]] = {}
         self._has_told_keeper_to_close = False
         self._silent_since_s: float | None = None
@@ -125,11 +130,14 @@ class HaproxyProcess:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the keeper holds the ports and keeps HAProxy running."""
+        """Whether HAProxy is meant to run, in which case the keeper keeps its ports open and restarts it."""
         return self.files.has(LAUNCH_FILE)
 
     async def check(self) -> None:
-        """Updates `problem`. An HAProxy that is running is left alone, whatever has happened to its package."""
+        """Checks whether HAProxy is installed and its ports are free, and stores any obstacle in `problem`.
+
+        An HAProxy that is already enabled has no problem, even if its package has since been removed or broken.
+        """
         problem = await asyncio.to_thread(self._find_problem)
         self.problem = "" if self.is_enabled else problem
 
@@ -143,7 +151,8 @@ class HaproxyProcess:
             used_by, found_at_s = self._used_by.pop(port, ("", -_PAUSE_S))
             if not self.is_enabled and not is_port_free(port):
                 if time.monotonic() - found_at_s >= _PAUSE_S:
-                    # The name is empty for a published port, which the managers know about.
+                    # The name stays empty if a published port is in the way, because the managers already know about
+                    # that conflict.
                     used_by = find_port_owner(("", "tcp", port)) if is_listened_on(port) else ""
                     found_at_s = time.monotonic()
                 self._used_by[port] = used_by, found_at_s
@@ -154,16 +163,20 @@ class HaproxyProcess:
         return ""
 
     async def connect(self) -> RuntimeApi | None:
-        """Returns a connection, or None if HAProxy is not running."""
+        """Returns a connection to HAProxy's runtime API, or None if HAProxy is not running."""
         return await RuntimeApi.connect(self.files.directory / RUNTIME_SOCKET)
 
     def record_answer(self) -> None:
-        """Records that HAProxy works."""
+        """Records that HAProxy has answered, which resets the start timeout and the count of failed starts."""
         self._silent_since_s = None
         self._failed_starts = 0
 
     async def start(self) -> None:
-        """Asks the keeper to start HAProxy, unless there is a problem. Call it until HAProxy answers."""
+        """Writes HAProxy's initial files and asks the keeper to start it, unless `problem` prevents that.
+
+        Call it repeatedly until HAProxy answers. If HAProxy does not answer within the start timeout, it is killed and
+        started from scratch, with a pause after repeated failures.
+        """
         now_s = time.monotonic()
         if self._silent_since_s is not None and now_s - self._silent_since_s > self._options.start_ms / 1000:
             log.error("ingress.not_answering", then="starting HAProxy afresh")
@@ -190,7 +203,7 @@ class HaproxyProcess:
         files = dict.fromkeys((*MAPS, config.CERTIFICATE_LIST), "") | self._fixed
         files[CONFIG_FILE] = config.preparing_config(self._fixed[CONFIG_FILE])
         files.update(config.backend_file(f"b{number}") for number in range(self._options.backends))
-        files[LAUNCH_FILE] = self._launch(haproxy)  # last, because it marks HAProxy as enabled
+        files[LAUNCH_FILE] = self._launch(haproxy)  # This file is written last, because it marks HAProxy as enabled.
         for name, text in files.items():
             self.files.write(name, text)
 
@@ -200,14 +213,14 @@ class HaproxyProcess:
 
     @property
     def needs_restart(self) -> bool:
-        """Whether HAProxy has no ports, or its program or user has changed."""
+        """Whether HAProxy needs a fresh start: it is not enabled, or its path, user or ports have changed."""
         if not self.is_enabled:
             return True
         launch = (self.files.directory / LAUNCH_FILE).read_text()
         return self._haproxy is not None and launch != self._launch(self._haproxy)
 
     def reload_reason(self, info: dict[str, str]) -> str:
-        """Returns why the process with this ``show info`` is outdated, or an empty string."""
+        """Returns why HAProxy needs a reload, given its ``show info`` fields, or "" if it is up to date."""
         if info.get("description") == config.PREPARING:
             return "it has its first routes"
         if self._haproxy is not None and info["Version"] != self._haproxy.version:
@@ -217,12 +230,15 @@ class HaproxyProcess:
         return "" if is_same else "orch's configuration has changed"
 
     def write_config(self) -> None:
-        """Writes this agent's configuration, which takes effect with the next reload."""
+        """Writes this agent's version of HAProxy's configuration and scripts. It takes effect with the next reload."""
         for name, text in self._fixed.items():
             self.files.write(name, text)
 
     async def reload(self, api: RuntimeApi, reason: str) -> bool:
-        """Reloads HAProxy, and returns whether a new process has taken over. If not, the old one keeps serving."""
+        """Reloads HAProxy, and returns whether a new process has taken over.
+
+        If the reload fails, the old process keeps serving, and no reload is attempted for ten minutes.
+        """
         if time.monotonic() < self._no_reload_until_s:
             return False
         log.info("ingress.reloading", why=reason)
@@ -241,7 +257,10 @@ class HaproxyProcess:
         return True
 
     def _check_files(self) -> str:
-        """Returns what HAProxy has against its files. It prints that itself only at its first start."""
+        """Validates HAProxy's files with ``haproxy -c``, and returns a text that explains why a reload has failed.
+
+        A running HAProxy prints configuration errors only at its first start.
+        """
         directory = self.files.directory
         program = self._haproxy.path if self._haproxy else "haproxy"
         environment = {"DIRECTORY": ".", "HTTPS_PORT": "1"} | dict.fromkeys(SOCKET_VARIABLES, "unix@/unused")
@@ -256,14 +275,20 @@ class HaproxyProcess:
         return "; ".join(alerts[:3]) or "its files are valid, so it may lack memory or file descriptors"
 
     async def close_ports(self) -> None:
-        """Frees the ports. HAProxy keeps serving its connections, but is not restarted."""
+        """Tells the keeper to close HAProxy's listening ports and not to restart it.
+
+        Open connections are still served.
+        """
         if not self._has_told_keeper_to_close:
             await self._keep_running(False)  # noqa: FBT003 -- a callback
             self._has_told_keeper_to_close = True
         (self.files.directory / LAUNCH_FILE).unlink(missing_ok=True)
 
     async def terminate(self) -> None:
-        """Frees the ports, kills HAProxy and deletes its files. One that ignored a signal could not be found again."""
+        """Closes HAProxy's ports, kills its processes and deletes its files.
+
+        It uses SIGKILL, because a process that ignored the signal could not be found again once its files are gone.
+        """
         try:
             await self.close_ports()
         finally:

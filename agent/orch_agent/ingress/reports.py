@@ -1,4 +1,4 @@
-"""What HAProxy reports about requests: counters, lines of the access log, and requests that wait for a task."""
+"""The types in which HAProxy's activity is reported: request counters, access log lines and queued requests."""
 
 from __future__ import annotations
 
@@ -9,25 +9,26 @@ from typing import Final
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
-#: The columns of ``show stat`` that only grow. Responses are counted when they end.
+#: The columns of ``show stat`` that are monotonic counters. Responses are counted when they end.
 COUNTERS: Final = (
     *("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt", "srv_abrt"),
     *("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other"),
 )
-#: The further counters of a route as a whole: its responses in each bucket of `RESPONSE_BOUNDS_MS`.
+#: Additional counters of a whole route: the number of its responses in each time bucket of `RESPONSE_BOUNDS_MS`.
 TIME_COUNTERS: Final = tuple(f"gpc{bucket}" for bucket in range(len(RESPONSE_BOUNDS_MS)))
-#: The further counter of a server: the gRPC calls that it has failed. They are also among its 2xx responses.
+#: An additional counter of a server: the number of its failed gRPC calls. They are also counted as 2xx responses.
 FAILED_CALLS: Final = "failed_calls"
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A row of ``show stat``."""
+    """One reading of the request counters of a route or of one of its servers, from HAProxy's ``show stat``."""
 
     route: RouteKey
-    #: None for the route as a whole, which includes redirects, queued requests and those that no task answered.
+    #: The server, or None for the whole route, which includes redirects, queued requests and requests that no task
+    #: answered.
     server: ServerKey | None
-    #: How much each counter has grown since the previous sample of this row, also across restarts.
+    #: How much each counter has grown since the previous sample of this route or server, also across restarts.
     increase: Mapping[str, int]
     #: The number of open requests, including queued ones and WebSockets.
     in_flight: int
@@ -35,21 +36,21 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """A finished request."""
+    """A finished request from HAProxy's access log, with the route and server that handled it, if they are known."""
 
     route: RouteKey | None
     server: ServerKey | None
-    #: The values of `orch_agent.ingress.config.ACCESS_FIELDS`. The client chooses some of them.
+    #: The values of `orch_agent.ingress.config.ACCESS_FIELDS`. Some are chosen by the client, and cannot be trusted.
     fields: Mapping[str, str]
 
 
 @dataclass(slots=True)
 class Observers:
-    """Callbacks, which run on the event loop."""
+    """The callbacks through which the rest of the agent observes the proxy's traffic. They run on the event loop."""
 
-    #: Gets the last sample of a server or a route, before it is deleted.
+    #: Called with the last sample of a server or a route, before it is deleted.
     on_final: Callable[[Sample], None] = lambda _sample: None
-    #: Gets the ID of a service, about once a second while a request waits for one of its tasks.
+    #: Called with a service's ID about once a second while a request is queued for that service.
     on_wake: Callable[[str], None] = lambda _service_id: None
-    #: Only called while the access log is on.
+    #: Called with each finished request, but only while the access log is enabled.
     on_access: Callable[[Access], None] = lambda _access: None

@@ -1,6 +1,7 @@
-"""Keeps the maps that take a request to its backend: those of routes, hosts and access rules.
+"""Maintains the HAProxy maps that lead a request to its backend: the maps of routes, hosts and access rules.
 
-They change in an order in which a protected host is never open, through its own route or a wildcard's.
+The maps are changed in an order that never exposes a host with access rules, either through its own route or through a
+wildcard route.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def _map_key(key: RouteKey) -> str:
 
 
 class RouteTable:
-    """The routes of one HAProxy process."""
+    """Adds, changes and removes the routes of one HAProxy process, together with their hosts and access rules."""
 
     def __init__(self, maps: Mapping[str, Map]) -> None:
         self._routes = maps[ROUTES_MAP]
@@ -36,24 +37,28 @@ class RouteTable:
         self._reserved_hosts: set[str] = set()
 
     async def take_over(self) -> dict[str, RouteKey]:
-        """Starts from the maps as they have been read. Returns the route of each backend that has one."""
+        """Initialises the table from the maps that were read from HAProxy, and returns the routes by backend name."""
         found = {}
         for key, text in self._routes.entries.items():
             entry = RouteEntry.parse(text)
             host = key.partition("/")[0]
             found[entry.backend] = RouteKey(entry.service_id, host, key[len(host) : -1])
             self._routes_of_host[host] += 1
-        self._reserved_hosts = self._hosts.entries.keys() - self._routes_of_host.keys()  # from an interrupted change
+        # Hosts without a route are left over from an interrupted change, and stay reserved for now.
+        self._reserved_hosts = self._hosts.entries.keys() - self._routes_of_host.keys()
         for host in self._routes_of_host:
             await self._set_host(host)
         return found
 
     def can_serve(self, service: ServiceEndpoints, host: str) -> bool:
-        """Returns False for a protected host if the process has a configuration that knows no access rules."""
+        """Returns whether this HAProxy process can safely serve a host.
+
+        It cannot if the host has access rules and the process runs an old configuration that does not enforce them.
+        """
         return host not in service.protected_hosts or self._access_rules.exists
 
     async def set_route(self, key: RouteKey, backend: str, route: Route, service: ServiceEndpoints) -> None:
-        """Adds or changes a route, with its host's access rules."""
+        """Adds or changes a route so that it leads to `backend`, and applies its host's access rules."""
         entry = RouteEntry(
             backend=backend,
             service_id=key.service_id,
@@ -68,13 +73,16 @@ class RouteTable:
         await self._set_host(key.host)
 
     async def set_access_rules(self, key: RouteKey, backend: str, service: ServiceEndpoints) -> None:
-        """Changes only the access rules of a route, if it leads to this backend."""
+        """Updates only the access rules of an existing route. Does nothing if the route does not lead to `backend`."""
         entry = self._entry(key)
         if entry is not None and entry.backend == backend:
             await self._set_entry(key, entry, service)
 
     async def remove_route(self, key: RouteKey, backend: str) -> None:
-        """Removes a route, unless another backend has taken it over."""
+        """Removes a route from HAProxy's maps, unless the route now leads to a different backend.
+
+        If the host has access rules, it stays reserved until `release_hosts`, so that no wildcard route serves it.
+        """
         entry = self._entry(key)
         if entry is None or entry.backend != backend:
             return
@@ -88,17 +96,23 @@ class RouteTable:
         await self._set_host(key.host)
 
     async def reserve_host(self, host: str) -> None:
-        """Keeps wildcards from serving a protected host while its routes change."""
+        """Keeps wildcard routes from serving a host with access rules while the host's own routes change.
+
+        The reservation lasts until `release_hosts`.
+        """
         self._reserved_hosts.add(host)
         await self._set_host(host)
 
     async def release_hosts(self) -> None:
-        """Leaves the hosts without routes to their wildcards. Call it when all services have been applied."""
+        """Ends all reservations of hosts, so that wildcard routes serve the hosts that have no route of their own.
+
+        Call it once the changes of all services have been applied.
+        """
         while self._reserved_hosts:
             await self._set_host(self._reserved_hosts.pop())
 
     async def remove_unused_access_rules(self) -> None:
-        """Removes the access rules that no route has named for a while."""
+        """Removes the access rules that no route has referred to for a short grace period from HAProxy's map."""
         in_use = (RouteEntry.parse(text).rules_id for text in self._routes.entries.values())
         await self._access_rules.remove_many(
             self._unused_access_rules.expired(self._access_rules.entries, in_use, time.monotonic())
@@ -109,7 +123,10 @@ class RouteTable:
         return RouteEntry.parse(text) if text else None
 
     async def _set_entry(self, key: RouteKey, entry: RouteEntry, service: ServiceEndpoints) -> None:
-        """Adds the host's access rules, and then the entry, which gets their ID and the owner."""
+        """Writes a route's entry to the routes map, completed with its owner and the ID of its host's access rules.
+
+        The access rules are added to their own map first, so that the entry never refers to missing rules.
+        """
         rules_id = access_rules.rules_id(service, key.host)
         if rules_id and access_rules.main_key(rules_id) not in self._access_rules.entries:
             entries = access_rules.entries(rules_id, service.protected_hosts[key.host])

@@ -1,6 +1,7 @@
-"""Runs HAProxy while this node has routes, and keeps it up to date.
+"""Runs HAProxy while this node has routes, and keeps it in sync with the node's assignments.
 
-One loop does everything, in rounds. A round that fails is repeated, starting from the state that HAProxy reports.
+A single loop does all the work, and each iteration is called a round. A round that fails is retried, starting from the
+state that HAProxy reports.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _DRAIN_CHECK_S: Final = 0.2
 
 
 class Ingress:
-    """Serves this node's routes.
+    """Serves this node's routes: starts HAProxy when needed, and reconciles it with the node's assignments.
 
     Args:
         process: starts and stops HAProxy.
@@ -55,13 +56,14 @@ class Ingress:
         self._assigned = assigned
         self._network = network
         self.observers = Observers()
-        #: The routes that HAProxy has, by service, and its certificates, by host.
+        #: What HAProxy currently has: the routes and access rules by service ID, and the certificates by host.
         self._served: dict[str, list[Route]] = {}
         self._served_access_rules: dict[str, dict[str, AssignedAccessRules]] = {}
         self._certificates: dict[str, HostCertificate] = {}
-        #: The certificates that were sent to it, including refused ones. None until the first are.
+        #: The certificates that were last sent to HAProxy, including those it refused. None if this connection has sent
+        #: none yet.
         self._sent: dict[str, HostCertificate] | None = None
-        #: Until the first assignments arrive, a running HAProxy is left as it is.
+        #: Whether the first assignments have arrived. Until then, a running HAProxy is left as it is.
         self._has_assignments = False
         self._routed: set[str] = set()
         self._changed: set[str] = set()
@@ -71,9 +73,10 @@ class Ingress:
         self._check_at_s = 0.0
         self._has_failed = False
         self._silence = Alarm()
-        #: Whether HAProxy has taken clients since the node got its first route.
+        #: Whether HAProxy has accepted clients since the node got its first route.
         self._has_served = False
-        #: The PID of the process that `_counted` describes, or "". None if it has counted for an earlier agent.
+        #: The PID of the HAProxy process whose counters are in `_counted`, or "" if there is none. None if HAProxy was
+        #: already running under an earlier agent, which has reported its counts so far.
         self._counted_pid = None if process.is_enabled else ""
         self._counted: dict[tuple[str, str], Counter[str]] = {}
         self._lock = asyncio.Lock()
@@ -98,11 +101,14 @@ class Ingress:
 
     @property
     def is_serving(self) -> bool:
-        """Whether the agent is connected to an HAProxy that takes clients."""
+        """Whether the agent is connected to an HAProxy that accepts clients."""
         return self._driver is not None and not self._driver.is_preparing
 
     def serves(self, call: RoutesServedCall) -> bool:
-        """Returns whether HAProxy has the routes, access rules and certificates that a client waits for."""
+        """Returns whether HAProxy has the routes, access rules and certificates that a client is waiting for.
+
+        The call names the services, and has a digest of their expected state, which is compared with the local one.
+        """
 
         def expiry_unix_ms(host: str) -> int:
             if (found := self._certificates.get(host)) is None:
@@ -117,7 +123,10 @@ class Ingress:
         return call.digest == routes_digest(routes, expiry_unix_ms, rules_by_host)
 
     async def apply(self, service_ids: Iterable[str]) -> None:
-        """Applies the assignments, of which these services have changed. Waits up to `PROXY_CONFIRM_MS` for that."""
+        """Schedules an update of HAProxy for new assignments, in which the given services have changed.
+
+        Waits up to `PROXY_CONFIRM_MS` for the update to finish, unless a known problem keeps HAProxy from running.
+        """
         self._has_assignments = True
         for service_id in service_ids:
             self._changed.add(service_id)
@@ -126,13 +135,13 @@ class Ingress:
             else:
                 self._routed.discard(service_id)
         if not self._routed and not self._changed:
-            return  # without routes, no assignment waits for a round
+            return  # A node without routes has nothing to wait for.
         self._applied.clear()
         self._wake.set()
         await wait_for_event(self._applied, 0 if self.process.problem else defaults.PROXY_CONFIRM_MS / 1000)
 
     async def samples(self) -> list[Sample]:
-        """Returns a sample of each route and each of its servers. Empty while HAProxy does not answer."""
+        """Returns a sample of the request counters of each route and server. Empty while HAProxy does not answer."""
         if self._driver is None:
             return []
         async with self._lock:
@@ -144,7 +153,11 @@ class Ingress:
                 return []
 
     async def announce_closing(self) -> float:
-        """Fails the readiness checks from now on. Returns the seconds that balancers need to notice, if any check."""
+        """Makes the node's readiness checks fail from now on, so that load balancers stop sending it traffic.
+
+        Returns:
+            The seconds to wait until the load balancers have noticed, or 0 if none has checked the node recently.
+        """
         self._is_closing = True
         self._wake.set()
         with suppress(HaproxyError, OSError, ValueError):
@@ -154,7 +167,10 @@ class Ingress:
         return 0.0
 
     async def _checked_at_unix_s(self) -> int:
-        """Uses a connection of its own, because a round may be waiting for the network."""
+        """Returns when the last successful readiness check arrived, in Unix seconds, or 0 if there was none.
+
+        It uses a separate connection to HAProxy, because the main loop may be waiting for the network process.
+        """
         if (api := await self.process.connect()) is None:
             return 0
         with closing(api):
@@ -163,19 +179,22 @@ class Ingress:
         return int(answer.partition("value=<")[2].partition(">")[0] or 0)
 
     def close_ports(self) -> None:
-        """Refuses new connections from now on. Established ones are still served."""
+        """Has the main loop close HAProxy's ports, so that new connections are refused. Open ones are still served."""
         self._is_closed = True
         self._wake.set()
 
     async def stop(self) -> None:
-        """Stops HAProxy for good, and deletes its files."""
+        """Kills HAProxy and deletes its files. The main loop does not start it again."""
         self._is_closed = True
         async with self._lock:
             with suppress(LinkLost, LinkRefused):
                 await self._terminate()
 
     async def run(self, on_problem: Callable[[], None]) -> None:
-        """Runs until cancelled, and calls `on_problem` when `problem` changes. HAProxy keeps running afterwards."""
+        """Keeps HAProxy in sync with the assignments until cancelled, and calls `on_problem` when `problem` changes.
+
+        HAProxy keeps running after the cancellation.
+        """
         reported = ""
         try:
             while True:
@@ -194,17 +213,24 @@ class Ingress:
             self._disconnect()
 
     def _check_silence(self) -> None:
-        """A proxy that hangs counts no errors, so the leader cannot tell that from a quiet night."""
+        """Raises or clears the alarm for an HAProxy that should be serving but has not answered for too long.
+
+        A hanging proxy counts no errors, so without this alarm the leader could not tell it from an idle one.
+        """
         self._has_served = self._is_wanted and (self._has_served or self.is_serving)
         is_silent = self._is_wanted and not self.is_serving
         if is_silent and self.process.problem:
-            is_silent = self._silence.is_raised  # nothing is being started, so there is no news either way
+            # Another problem prevents any start, so there is no new evidence and the alarm keeps its state.
+            is_silent = self._silence.is_raised
         is_starting = self._is_wanted and not self._has_served
         duration_ms = defaults.PROXY_START_MS if is_starting else defaults.PROXY_SILENCE_MS
         self._silence = self._silence.after(time.monotonic(), is_bad=is_silent, duration_s=duration_ms / 1000)
 
     async def _try_round(self) -> float:
-        """Runs a round, and returns the seconds until the next."""
+        """Runs one iteration of the main loop, and returns the seconds to wait before the next.
+
+        After an expected error, it disconnects from HAProxy, so that the retry reads HAProxy's state again.
+        """
         is_due = time.monotonic() >= self._check_at_s
         if is_due:
             self._check_at_s = time.monotonic() + until_tick_s(_CHECK_S)
@@ -224,7 +250,7 @@ class Ingress:
         if not is_done:
             return POLL_S
         self._has_failed = False
-        if not self._wake.is_set():  # Changes that arrived during this round need another.
+        if not self._wake.is_set():  # Changes that arrived during this round need another round.
             self._applied.set()
         is_draining = self._driver is not None and self._driver.draining
         return _DRAIN_CHECK_S if is_draining else self._check_at_s - time.monotonic()
@@ -235,7 +261,11 @@ class Ingress:
         return {} if service is None else desired.valid_routes(service)
 
     async def _round(self, *, check_process: bool) -> bool:
-        """Returns False if HAProxy is starting or reloading."""
+        """Starts, reloads, updates or stops HAProxy, as the assignments require.
+
+        Returns:
+            False if HAProxy is still starting or reloading, so that another round must follow soon.
+        """
         is_wanted = self._is_wanted
         if not is_wanted:
             await self.process.close_ports()
@@ -250,8 +280,10 @@ class Ingress:
                 await self._terminate()
             return not self.process.is_enabled
         services = self._assigned().services
-        await driver.apply_access_rules([services[key] for key in self._changed if key in services])  # before a reload
-        if driver.is_preparing and not await self._update(driver):  # the reload that follows lets clients in
+        # Access rules are applied first, so that they do not wait for a reload.
+        await driver.apply_access_rules([services[key] for key in self._changed if key in services])
+        # A preparing process gets its routes first, because the reload that follows lets clients in.
+        if driver.is_preparing and not await self._update(driver):
             return False
         if (is_new or check_process) and not await self._is_current(driver):
             return False
@@ -262,10 +294,14 @@ class Ingress:
         return True
 
     async def _update(self, driver: Driver) -> bool:
-        """Sends the changes. Returns False if HAProxy has reloaded instead."""
+        """Sends the changed routes, tasks, access rules, certificates and settings to HAProxy.
+
+        Returns:
+            False if HAProxy had to reload to get more backends, in which case the changes are still pending.
+        """
         lost = {key: self._lost_routes(key) for key in self._changed}
         if all_lost := set().union(*lost.values()):
-            # Two services may both have had a route for a moment. The one that keeps it must get it back.
+            # Two services may both have had a route for a moment. The service that keeps the route must get it back.
             self._changed.update(key for key, routes in self._served.items() if all_lost & {*map(route_name, routes)})
         missing = sum(driver.missing_backends(self._routes(key), key) for key in self._changed)
         if missing > len(driver.free):
@@ -274,7 +310,8 @@ class Ingress:
                 return False
         assigned = self._assigned()
         changed = {key: self._routes(key) for key in self._changed}
-        # Assignments change during a round, and routes must not get the access rules of a later one.
+        # Take a snapshot: assignments can change during a round, and routes must not get the access rules of a later
+        # assignment.
         services = {key: assigned.services.get(key, ServiceEndpoints()) for key in changed}
         self._changed.clear()
         await driver.apply_access_rules(services.values())
@@ -285,7 +322,7 @@ class Ingress:
         if assigned.certificates != self._sent:
             await self._set_certificates(driver, dict(assigned.certificates))
 
-        # A route that moves to another service is added there before it is removed here.
+        # A route that moves between services is added to the new service before it is removed from the old one.
         def rank(service_id: str) -> tuple[bool, int]:
             loses_routes = bool(lost.get(service_id))
             return loses_routes, -driver.missing_backends(changed[service_id], service_id)
@@ -310,7 +347,7 @@ class Ingress:
         await driver.routes.remove_unused_access_rules()
         is_ready = bool(self._served) and not self._is_closing
         await driver.maps[SETTINGS_MAP].set_all(desired.settings(ingress or AssignedIngress(), is_ready=is_ready))
-        driver.save()  # before any address is given up
+        driver.save()  # The files must be written before any address that they mention is released.
         if ingress is not None:
             await self._network.release_sources()
         for service_id in list(driver.draining):
@@ -332,7 +369,10 @@ class Ingress:
         self._sent = certificates
 
     async def _connect(self) -> Driver | None:
-        """Returns None if HAProxy does not answer, or if its state cannot be read. If that lasts, it is replaced."""
+        """Connects to HAProxy, and returns a new driver that has read HAProxy's state.
+
+        Returns None if HAProxy does not answer, or if its state cannot be read. If that persists, HAProxy is replaced.
+        """
         if (api := await self.process.connect()) is None:
             return None
         self._driver = driver = Driver(api, self.process.files, self._network, self._counted, self._report_final)
@@ -350,7 +390,8 @@ class Ingress:
         await api.follow(config.LOG_RING, self._report_line)
         await driver.read()
         if self._counted_pid is None:
-            await driver.samples()  # sets the baseline, so that requests under an earlier agent do not count again
+            # This sets the baseline, so that requests which an earlier agent has counted are not counted again.
+            await driver.samples()
         elif self._counted_pid != info["Pid"]:
             self._counted.clear()
         if self._counted_pid != info["Pid"]:
@@ -361,7 +402,10 @@ class Ingress:
         self._changed |= self._routed | driver.services
 
     async def _is_current(self, driver: Driver) -> bool:
-        """Returns whether the process is the one that should run. If not, it is being replaced."""
+        """Returns whether the driver can keep using its HAProxy process, and reloads HAProxy if it is outdated.
+
+        False means that the process is being replaced or the connection is lost, so the agent must reconnect.
+        """
         info = await driver.api.info()
         if info["Stopping"] != "0" or not driver.api.is_following:
             self._disconnect()
@@ -369,18 +413,22 @@ class Ingress:
         reason = self.process.reload_reason(info)
         if not reason:
             return True
-        driver.save()  # a newer configuration needs its own maps, and backends in its own form
+        driver.save()  # A newer configuration needs the files of its own maps, and backend files in its own format.
         self.process.write_config()
         return not await self._reload(driver, reason)
 
     async def _reload(self, driver: Driver, reason: str) -> bool:
-        """Returns whether the process is being replaced."""
+        """Reloads HAProxy, reports the old process's final counters, and disconnects from that process.
+
+        Returns:
+            Whether the process is being replaced. False means that the old process keeps serving.
+        """
         if not self.process.is_enabled:
             return False
         if not await self.process.reload(driver.api, reason):
             if not driver.is_preparing:
                 return False
-            await self._terminate()  # it would never take clients
+            await self._terminate()  # Without the reload, this process would never accept clients.
             return True
         if self.is_serving:
             for sample in await driver.samples():
@@ -400,7 +448,8 @@ class Ingress:
     def _disconnect(self) -> None:
         if self._driver is not None:
             self._driver.api.close()
-            self._changed |= self._driver.services | self._served.keys()  # the next process may not know them
+            # The next HAProxy process may not have these services, so they must be applied again.
+            self._changed |= self._driver.services | self._served.keys()
             self._driver = None
 
     def _report_final(self, sample: Sample) -> None:

@@ -1,6 +1,7 @@
-"""Counts the requests of each route and revision, for Prometheus, the leader and the history of usage.
+"""Counts the requests of each route and revision, for Prometheus, the leader and the usage history.
 
-HAProxy deletes a server's counters with the server, and cannot reset a backend's. So the agent adds up their increases.
+HAProxy deletes a server's counters with the server, and cannot reset a backend's counters. So the agent keeps its own
+totals, to which it adds the increases of HAProxy's counters.
 """
 
 from __future__ import annotations
@@ -28,18 +29,19 @@ from orch_support.units import MAX_UINT32
 
 _CODES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx", "other")
 _LABELS: Final = ("stack", "service", "host", "path")
-#: Users' dashboards query this label, and the metrics `orch_route_version_*`, so both keep their names.
+#: The label that has the revision. Users' dashboards query this label and the metrics `orch_route_version_*`, so both
+#: keep their names.
 _REVISION_LABEL: Final = "version"
 _BUCKET_LABELS: Final = tuple(str(bound_ms / 1000).replace("inf", "+Inf") for bound_ms in RESPONSE_BOUNDS_MS)
-#: How long a busy HAProxy may hold up the history of usage. Late counts go into the next step.
+#: How long a busy HAProxy may delay a sample of the usage history. Late counts go into the next sample.
 _HISTORY_WAIT_S: Final = 0.5
 
 
 @dataclass(slots=True)
 class _Series:
-    """The requests of a route, or those of them that went to the tasks of one revision."""
+    """The request totals of a whole route, or of the part of its traffic that went to the tasks of one revision."""
 
-    #: The sums of HAProxy's counters.
+    #: The accumulated increases of HAProxy's counters, by counter name.
     sums: Counter[str] = field(default_factory=Counter)
     requests: int = 0
     errors: int = 0
@@ -47,15 +49,15 @@ class _Series:
     #: How many of the requests and errors the leader has been told about.
     reported_requests: int = 0
     reported_errors: int = 0
-    #: How the requests have ended since the last report, by the field of `RouteCounts`.
+    #: The outcomes of the requests since the last report, keyed by the field names of `RouteCounts`.
     results: Counter[str] = field(default_factory=Counter)
-    #: What `take_counts` has returned so far.
+    #: The totals that `take_counts` has already returned.
     taken: Counter[str] = field(default_factory=Counter)
     sampled_at_s: float = 0.0
 
 
 class TrafficCounter:
-    """This node's requests since the agent started.
+    """Accumulates the proxy's request counts on this node since the agent started, per route and revision.
 
     Args:
         ingress: provides HAProxy's counters.
@@ -65,7 +67,7 @@ class TrafficCounter:
     def __init__(self, ingress: Ingress, assigned: Callable[[], AssignedObjects]) -> None:
         self._ingress = ingress
         self._assigned = assigned
-        #: By route and revision. Revision 0 is the route as a whole.
+        #: The totals by route and revision. Revision 0 stands for the route as a whole.
         self._series: dict[tuple[RouteKey, int], _Series] = {}
         self._reported_at_s = time.monotonic()
         self._hangs = HangDetector()
@@ -75,14 +77,20 @@ class TrafficCounter:
         ingress.observers.on_wake = self._note_queued
 
     async def next_queued(self) -> RequestsQueued:
-        """Waits until requests are queued for services that can be idle."""
+        """Waits until requests are queued for services that scale to zero, and returns a message with their IDs.
+
+        The message tells the leader to wake those services.
+        """
         await self._has_queued.wait()
         self._has_queued.clear()
         queued, self._queued = self._queued, set()
         return RequestsQueued(service_ids=islice(queued, defaults.TRAFFIC_REPORT_ITEMS))
 
     async def report(self) -> TrafficReport | None:
-        """Returns what has happened since the last report. None without routes, or while HAProxy does not answer."""
+        """Returns a report for the leader with the requests and errors per route and revision since the last report.
+
+        Returns None if the node has no routes, or while HAProxy does not answer and no problem has been diagnosed.
+        """
         await self._read()
         # A node that cannot run HAProxy knows that it has had no requests.
         knows_counts = self._ingress.is_serving or self._ingress.problem
@@ -91,7 +99,8 @@ class TrafficCounter:
         now_s = time.monotonic()
         report = TrafficReport(period_ms=round((now_s - self._reported_at_s) * 1000))
         self._reported_at_s = now_s
-        # Whole routes come first, because they keep their services awake.
+        # Whole routes come first in case the report is cut off, because their counts keep services from scaling to
+        # zero.
         for (route, revision), series in sorted(self._series.items(), key=lambda item: item[0][1]):
             requests = series.requests - series.reported_requests
             errors = series.errors - series.reported_errors
@@ -111,7 +120,11 @@ class TrafficCounter:
         return report
 
     async def take_counts(self) -> dict[str, list[int]]:
-        """Returns the requests, the errors and the responses in each bucket since the last call, by service ID."""
+        """Returns the request counts of each service since the last call, by service ID, for the usage history.
+
+        Each list has the number of requests, the number of errors, and then the number of responses in each bucket of
+        the response time histogram. Redirects are not counted.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(_HISTORY_WAIT_S):
                 await self._read()
@@ -129,7 +142,10 @@ class TrafficCounter:
         return {key: [counts[name] for name in ("requests", "errors", *TIME_COUNTERS)] for key, counts in found.items()}
 
     async def metrics(self) -> Iterator[Metric]:
-        """Returns the current value of every series. The result may be read in another thread."""
+        """Reads HAProxy's counters, and returns the Prometheus metrics of all routes.
+
+        The result may be iterated in another thread.
+        """
         await self._read()
         services = self._assigned().services
         return _families(
@@ -148,7 +164,8 @@ class TrafficCounter:
 
     async def _read(self) -> None:
         started_s = time.monotonic()
-        await asyncio.shield(self._sample())  # an interrupted reading would lose its increases
+        # Shielded, because a cancelled reading would lose the increases that it has read.
+        await asyncio.shield(self._sample())
         services = self._assigned().services
         routes = {
             (service_id, route.host, route.path)
@@ -182,7 +199,8 @@ class TrafficCounter:
         sums = series.sums
         increase = Counter(sample.increase)
         if sample.server is not None and sample.server.is_h2c:
-            # A task that ends a call while the client is sending resets the stream, which is not an error in HTTP/2.
+            # A task that ends a call while the client is still sending resets the stream, which is not an error in
+            # HTTP/2.
             increase["eresp"] = max(0, increase["eresp"] - increase["srv_abrt"])
         sums.update(increase)
         if sample.server is None:
@@ -190,24 +208,26 @@ class TrafficCounter:
             series.errors += increase["hrsp_5xx"]
             series.results["connection_errors"] += _left_unconnected(increase)
         else:
-            # A server's statuses lack those that HAProxy makes up for it: 503 (econ), and 502 or 504 (eresp).
-            # Its attempts (stot) include those that were repeated (wretr) or went to another server (wredis).
+            # A server's status counters omit the errors that HAProxy generates on its behalf: 503 (econ), and 502 or
+            # 504 (eresp). Its attempts (stot) include those that were retried (wretr) or redispatched to another server
+            # (wredis).
             series.requests = max(series.requests, sums["stot"] - sums["wretr"] - sums["wredis"])
             series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"] + sums[FAILED_CALLS])
             answered = sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
             series.results["successes"] += max(0, answered - increase[FAILED_CALLS])
             series.results["connection_errors"] += increase["econ"] + increase["eresp"]
             series.results["broken_responses"] += increase["eresp"]
-            # A task's own status above 599 is in the same counter of the route.
+            # If a task returns a status above 599, the route also counts it as "other", but it is no connection error.
             if whole := self._series.get((sample.route, 0)):
                 whole.results -= Counter(connection_errors=increase["hrsp_other"])
                 whole.errors += increase[FAILED_CALLS]
 
 
 def _left_unconnected(increase: Counter[str]) -> int:
-    """Returns how many clients of a route have left while the proxy could not connect.
+    """Estimates how many clients of a route gave up while the proxy could not connect to a task.
 
-    Their requests have no status. Neither has one that a visitor breaks off, which must not count against the route.
+    HAProxy counts their requests under the status "other". It does the same for a request that a visitor simply aborts,
+    which must not count as an error of the route.
     """
     if increase["wretr"] or increase["wredis"] or increase["econ"]:
         return increase["hrsp_other"]

@@ -1,1 +1,1 @@
-"""The logs of tasks: reading, searching and keeping them."""
+"""Reads and searches the logs of this node's tasks, and deletes old logs."""

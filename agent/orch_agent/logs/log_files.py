@@ -1,4 +1,4 @@
-"""Reads the files of a log in blocks, while they grow and rotate."""
+"""Reads a container's log files in blocks, while they grow and are rotated."""
 
 from __future__ import annotations
 
@@ -11,26 +11,29 @@ from typing import BinaryIO, Final, NamedTuple
 
 from orch_runtime.log_expiry import EXPIRY_FILE
 
-#: Holds the longest record, and fits into a processor's cache.
+#: The size of a block. It is large enough for the longest record, and small enough for a CPU cache.
 READ_BYTES = 256 * 1024
 _OPEN_ATTEMPTS: Final = 20
-#: This much of a record's end has its time.
+#: How many bytes at the end of a record contain its timestamp.
 _TIME_BYTES: Final = 40
 
 
 class Block(NamedTuple):
-    """Whole records, which are the bytes of `data` before `end`. Cutting off the rest would copy them."""
+    """A chunk of a log file, in which the bytes of `data` before `end` are complete records.
+
+    The partial record after `end` is left in place, because slicing it off would copy the data.
+    """
 
     data: bytes
     end: int
 
     def records(self) -> list[bytes]:
-        """Returns the records, unparsed."""
+        """Returns the block's complete records as unparsed lines of JSON."""
         return self.data.split(b"\n")[:-1]
 
 
 class TimeSpan(NamedTuple):
-    """The lines of a log that were written after one time, and up to another."""
+    """A period of a log: the lines that were written after `after_unix_ms`, up to and including `until_unix_ms`."""
 
     after_unix_ms: int
     until_unix_ms: int
@@ -42,12 +45,12 @@ def log_files(path: Path) -> list[Path]:
 
 
 def numbered_file(path: Path, number: int) -> Path:
-    """Returns one of a log's files. The newest has the number 0."""
+    """Returns the path of a log's rotated file, such as ``log.2``. Number 0 is the newest file, `path` itself."""
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
 def _numbers(path: Path) -> list[int]:
-    """Returns the numbers of a log's files, oldest first. During a rotation they have a gap."""
+    """Returns the rotation numbers of a log's files, oldest first. During a rotation, one number may be missing."""
     try:
         names = [file.name.rpartition(".") for file in path.parent.iterdir()]
     except OSError:
@@ -64,7 +67,7 @@ class LogReader:
 
     Args:
         path: the log's newest file.
-        announced: what the caller was told that the log has. Without it, no loss is recorded.
+        announced: the period that the log covered when the caller found it. Without it, no loss is recorded.
     """
 
     def __init__(self, path: Path, announced: TimeSpan | None = None) -> None:
@@ -72,15 +75,17 @@ class LogReader:
         self._announced = announced
         #: The lines up to this time have been read, or are known to be lost.
         self._passed_unix_ms = announced.after_unix_ms if announced else 0
-        #: The lines that it has missed since the caller reset this.
+        #: The period whose lines were deleted before the reader reached them, or None. The caller resets it after
+        #: reporting the loss.
         self.loss: TimeSpan | None = None
-        #: The bytes before `_offset`. They change when the file is emptied and filled again.
+        #: The last bytes before `_offset`. If the file no longer has them there, it has been truncated and perhaps
+        #: refilled.
         self._last_bytes = b""
         self._handle: BinaryIO | None = None
-        #: The number that the current file had when it was last seen.
+        #: The rotation number that the current file had when it was last seen.
         self._number = 0
         self._offset = 0
-        #: How many bytes it has read or skipped.
+        #: The total number of bytes that the reader has read or skipped.
         self.passed_bytes = 0
 
     def close(self) -> None:
@@ -90,23 +95,29 @@ class LogReader:
             self._handle = None
 
     def rewind(self) -> None:
-        """Starts again with the oldest file. Lines that it has read before count as lost if they have expired since."""
+        """Moves the reader back to the oldest file. Lines that were read but have since been deleted count as lost."""
         self.close()
         self._passed_unix_ms = self._announced.after_unix_ms if self._announced else 0
         self.loss = None
 
     def size_bytes(self) -> int:
-        """Returns the size of all files."""
+        """Returns the total size of the log's files."""
         return sum(status.st_size for status in self._list().values())
 
     def most_unread_bytes(self) -> int:
-        """Returns an upper limit of what is left to read. For a follower, it need not list the files."""
+        """Returns an upper bound on the number of bytes that are left to read.
+
+        If the reader is already in the newest file, as when following a log, this avoids listing the directory.
+        """
         if self._handle is not None and self._is_current(0):
             return os.fstat(self._handle.fileno()).st_size
-        return 2 * self.size_bytes()  # A listing misses the files that are being renamed.
+        return 2 * self.size_bytes()  # Doubled, because a listing misses the files that are being renamed.
 
     def start_before_end(self, distance_bytes: int) -> None:
-        """Moves to the first record within a distance of the log's end."""
+        """Moves the reader to the first record that starts within the last `distance_bytes` of the log.
+
+        If the log is shorter than that, the reader starts at its oldest file.
+        """
         self.close()
         for number, status in reversed(self._list().items()):
             if status.st_size > distance_bytes:
@@ -118,17 +129,17 @@ class LogReader:
             distance_bytes -= status.st_size
 
     def peek(self, distance_bytes: int, size_bytes: int) -> bytes:
-        """Returns bytes that lie ahead in the current file."""
+        """Returns up to `size_bytes` of the current file, from `distance_bytes` ahead, without moving the reader."""
         return os.pread(self._handle.fileno(), size_bytes, self._offset + distance_bytes) if self._handle else b""
 
     def skip(self, size_bytes: int) -> None:
-        """Moves ahead in the current file."""
+        """Moves the reader ahead in the current file by `size_bytes`."""
         self._offset += size_bytes
         self._remember_last_bytes()
         self.passed_bytes += size_bytes
 
     def read(self) -> Block | None:
-        """Returns the next records, or None if no more are available yet."""
+        """Returns the log's next block of records, moving on to newer files as needed. None if there is no more yet."""
         while True:
             if self._handle is not None:
                 if self._was_emptied():
@@ -150,11 +161,14 @@ class LogReader:
 
     def _remember_last_bytes(self) -> None:
         count = min(self._offset, _TIME_BYTES)
-        # If the file has just been emptied, the padding makes the next comparison fail.
+        # If the file has just been truncated, the padding makes the next comparison fail.
         self._last_bytes = self.peek(-count, count).ljust(count, b"\0")
 
     def _was_emptied(self) -> bool:
-        """A log with a single file is truncated to make room."""
+        """Returns whether the current file has been truncated since the last read.
+
+        A log that has only one file is truncated instead of rotated to make room.
+        """
         count = len(self._last_bytes)
         return self.peek(-count, count) != self._last_bytes
 
@@ -174,7 +188,7 @@ class LogReader:
         end = data.rfind(b"\n") + 1
         if not end and len(data) < READ_BYTES:
             return None
-        self.skip(end or len(data))  # Only damage is that long without a newline.
+        self.skip(end or len(data))  # A full block without a newline can only be corrupt, so it is skipped.
         return Block(data, end)
 
     def _open_next_file(self) -> bool:
@@ -197,14 +211,21 @@ class LogReader:
         return False
 
     def _open_after(self, own: int, number: int) -> bool:
-        """A rotation renames the oldest file first, so the next file cannot pass the current one."""
+        """Opens the file `number` if it directly follows the current file, whose number is `own`.
+
+        Returns False if it does not, for example because of a concurrent rotation. The check is safe because a rotation
+        renames the oldest file first, so the next file cannot overtake the current file.
+        """
         return self._open(number, lambda: self._are_missing(range(number + 1, own)) and self._is_current(own))
 
     def _are_missing(self, numbers: range) -> bool:
         return all(self._inode(number) is None for number in numbers)
 
     def _open(self, number: int, is_unmoved: Callable[[], bool]) -> bool:
-        """Makes a file the current one, if `is_unmoved` confirms that no rotation has given its name to another."""
+        """Opens the log file with this rotation number as the current file, and returns whether that succeeded.
+
+        `is_unmoved` is called after opening, and must confirm that no rotation has given the name to another file.
+        """
         try:
             handle = numbered_file(self.path, number).open("rb", buffering=0)
         except FileNotFoundError:
@@ -220,7 +241,7 @@ class LogReader:
     def _list(self) -> dict[int, os.stat_result]:
         files = {}
         for number in _numbers(self.path):
-            with suppress(FileNotFoundError):  # Not created yet, or being renamed.
+            with suppress(FileNotFoundError):  # The file has not been created yet, or is being renamed.
                 files[number] = numbered_file(self.path, number).stat()
         return files
 

@@ -1,4 +1,4 @@
-"""Finds the logs that a call asks for, and says what has expired of them."""
+"""Finds the logs on this node that a logs request asks for, and reports up to when their lines have expired."""
 
 from __future__ import annotations
 
@@ -18,21 +18,22 @@ from orch_proto.objects_pb2 import Task
 
 
 class FoundLog(NamedTuple):
-    """A log to read, and the task that its lines name."""
+    """A log that matches a request, and the ID of the task to which its lines are attributed."""
 
     task_id: str
     path: Path
     origin: LogOrigin
     is_open: bool
-    #: The lines that it had when it was found.
+    #: The period that the log covered when it was found.
     span: TimeSpan
 
 
 class FoundLogs(NamedTuple):
-    """The answer to a call, without its lines."""
+    """The logs that match a request, and a summary of which selectors matched and which lines have expired."""
 
-    #: The logs of a group share one tail, and the newest comes first. Each slot that still has a task is a group.
-    #: The other logs of a service are one, so that hundreds of finished tasks do not multiply a tail.
+    #: The logs in groups, newest first. The tail limit applies to each group as a whole. Each slot that still has a
+    #: task is a group. A service's other logs form one group, so that hundreds of finished tasks do not multiply the
+    #: tail.
     groups: list[list[FoundLog]]
     summary: LogSummary
 
@@ -40,14 +41,14 @@ class FoundLogs(NamedTuple):
 def find_logs(
     store: LogStore, call: LogsCall, node_id: str, tasks: Mapping[str, Task], left_out: Collection[str]
 ) -> FoundLogs:
-    """Returns the logs for a call. Blocks.
+    """Returns the logs on this node that a logs request asks for, without reading their lines. Blocks on disk I/O.
 
     Args:
         store: the node's logs.
-        call: has the selectors and the time range.
-        node_id: the slot of global tasks.
-        tasks: the call's tasks, by the key of their log.
-        left_out: the tasks that selectors must not add.
+        call: the request, with its selectors and time range.
+        node_id: this node's ID, which serves as the slot of global tasks.
+        tasks: the tasks that the request names explicitly, by the key of their log.
+        left_out: the tasks whose logs are excluded even if a selector matches them.
     """
     selectors = Selectors(call.selectors, node_id)
     found, marks = store.find(lambda key, origin: key in tasks or bool(selectors.matching(origin)))
@@ -62,7 +63,7 @@ def find_logs(
         slot = (kept.origin.service_name, kept.origin.slot)
         group: object = slot if slot in slots else (kept.origin.service_name, None)
         if not selectors.matching(kept.origin):
-            group = key  # It was asked for on its own.
+            group = key  # The task was requested directly rather than through a selector, so it gets its own tail.
         span = TimeSpan(kept.expired_unix_ms, _last_write_ms(kept))
         selected = FoundLog(tasks[key].id if key in tasks else key, store.path(key), kept.origin, kept.is_open, span)
         groups.setdefault(group, []).append(selected)

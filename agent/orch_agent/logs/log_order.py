@@ -15,12 +15,13 @@ _CHUNK_LINES: Final = 500
 async def merge_by_time(
     streams: Sequence[AsyncIterator[list[LogLine]]], starts_ns: Sequence[int]
 ) -> AsyncIterator[list[LogLine]]:
-    """Yields the lines of all streams, oldest first.
+    """Merges streams of log lines by timestamp, and yields the lines in chunks, oldest first.
 
-    A stream is not read before the merge reaches its start. So only tasks that ran at the same time have an open file
-    and a chunk in memory.
+    `starts_ns` has the earliest time of each stream. A stream is not read before the merge reaches that time, so only
+    tasks that ran at the same time have an open file and a chunk in memory.
     """
-    # For each stream: the time of its next line, its number, that line's position, and its current chunk.
+    # A heap with an item for each stream: the time of its next line, the stream's index, that line's position in the
+    # stream's current chunk, and the chunk.
     heads: list[tuple[int, int, int, list[LogLine]]] = [
         (at_ns, number, 0, []) for number, at_ns in enumerate(starts_ns)
     ]

@@ -1,4 +1,4 @@
-"""The record that says whose a log is, and the selectors that find it. See decision 102."""
+"""The metadata that says which task wrote a log, and the selectors that find logs by it. See decision 102."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from orch_proto.objects_pb2 import Task
 
 
 class LogOrigin(msgspec.Struct, frozen=True):
-    """What wrote a log. All fields are empty if that is unknown."""
+    """The task, slot, service, stack and team that a log belongs to. All fields are empty if that is unknown."""
 
     cluster_id: str = ""
-    #: The `team_identity`. Empty for the administrators.
+    #: The `team_identity` of the owning team. Empty for the administrators.
     owner: str = ""
     stack: str = ""
     service_name: str = ""
@@ -27,12 +27,12 @@ class LogOrigin(msgspec.Struct, frozen=True):
     service_id: str = ""
     slot: int = 0
     task_id: str = ""
-    #: No line is older than this, by the node's clock.
+    #: When the log was created, by the node's clock. None of its lines is older.
     created_unix_ms: int = 0
 
 
 def origin_of(task: Task, cluster_id: str, teams: TeamsByName) -> LogOrigin:
-    """Returns the origin of a task's log, without a time."""
+    """Returns the `LogOrigin` for a task's log, leaving its creation time at 0."""
     owner = team_identity(teams, task.team)
     if is_standalone(task):
         return LogOrigin(cluster_id, owner, service_name=task.service_name, slot=task.slot)
@@ -41,7 +41,10 @@ def origin_of(task: Task, cluster_id: str, teams: TeamsByName) -> LogOrigin:
 
 
 class Selectors:
-    """The selectors of a call. They are looked up by what they name, because a node may have thousands of logs."""
+    """The selectors of a logs request, which choose logs by stack, service, slot or ID prefix.
+
+    They are indexed by the name or ID that they select, because a node may have thousands of logs to match.
+    """
 
     def __init__(self, selectors: Sequence[LogSelector], node_id: str) -> None:
         self._selectors = selectors
@@ -52,7 +55,7 @@ class Selectors:
                 self._positions[name, each.slot].append(position)
 
     def matching(self, origin: LogOrigin) -> list[int]:
-        """Returns the positions of those that select a log."""
+        """Returns the indexes of the request's selectors that match a log with this origin."""
         if not origin.service_id:
             return []
         names = {short_id(origin.task_id), short_id(origin.service_id)}

@@ -19,9 +19,9 @@ from orch_proto.node_pb2 import LogsOptions
 
 #: The pause between reads of a log that keeps growing, or that cannot be watched.
 FOLLOW_INTERVAL_S = 0.1
-#: The pause after skipping lines, which limits the cost of following a task that writes without end.
+#: The pause after lines had to be skipped. It limits the cost of following a task that floods its log.
 _FLOOD_PAUSE_S = 0.5
-#: Holds the longest record, and more than `last_output` returns.
+#: How much of a log's end `last_output` reads: more than the longest record, and more than it returns.
 _END_BYTES = 128 * 1024
 _watcher = LogWatcher()
 _tail_memory = WeakValueDictionary[str, TailMemory]()
@@ -46,14 +46,18 @@ async def stream_records(
     client: str = "",
     announced: TimeSpan | None = None,
 ) -> AsyncGenerator[list[LogEntry]]:
-    """Yields matching records in chunks. With ``follow``, continues until the container's output ends.
+    """Yields the lines of one log that match the options, in chunks.
+
+    With ``follow``, it continues with new lines until the container's output ends.
 
     Args:
         path: the log's newest file.
-        options: selects the records.
+        options: selects the lines.
         is_finished: set when the container stops writing. None if it has already exited.
-        client: who asks. All readers of a client share its turns, and its memory for tails.
-        announced: what the log had when it was found. Lines that expire later, unread, cause a notice.
+        client: identifies the requester. All readers of one client share one fair share of the reader thread, and one
+            memory limit for tails.
+        announced: the period that the log covered when it was found. If lines are deleted after that, before they are
+            read, a notice is yielded in their place.
     """
     reader = LogReader(path, announced)
     selection = Selection(reader, options, _tail_memory.setdefault(client, TailMemory()))
@@ -71,7 +75,10 @@ async def stream_records(
 async def _follow(
     reader: LogReader, selection: Selection, is_finished: asyncio.Event, client: str
 ) -> AsyncGenerator[list[LogEntry]]:
-    """Yields new records. It reads at once after a quiet time, and otherwise once per interval."""
+    """Yields a log's new lines in chunks as they are written, until `is_finished` is set.
+
+    An idle log is watched with inotify and read as soon as it changes. A log that keeps growing is polled.
+    """
     finishing: asyncio.Future[bool] = asyncio.create_task(is_finished.wait())
     with _watcher.in_use(), ExitStack() as stack:
         stack.callback(finishing.cancel)
@@ -79,14 +86,14 @@ async def _follow(
             finished = is_finished.is_set()
             passed_bytes = reader.passed_bytes
             pause_s = FOLLOW_INTERVAL_S
-            # The watch comes before the read, so that no write falls between them.
+            # Start watching before reading, so that no write is missed between the two.
             change = None if finished else _watcher.next_change(reader.path.parent)
             async for chunk in in_turns(client, selection.fresh()):
                 if any(entry.skipped for entry in chunk):
                     pause_s = _FLOOD_PAUSE_S
                 yield chunk
             is_idle = reader.passed_bytes == passed_bytes
-            # The rest of an unfinished line may never come.
+            # Send the lines that lack a newline, because the rest may never come.
             if (finished or is_idle) and (rest := list(selection.unfinished(may_continue=not finished))):
                 yield rest
             if finished:

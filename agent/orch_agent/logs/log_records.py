@@ -1,4 +1,4 @@
-"""The records of a log file, in Docker's json-file format."""
+"""Parses the records of a log file, which is in Docker's json-file format, and reassembles split lines."""
 
 from __future__ import annotations
 
@@ -18,19 +18,23 @@ _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:
 
 @dataclass(frozen=True, slots=True)
 class LogEntry:
-    """One line of a container's output. If it has no trailing newline, it continues in the stream's next record."""
+    """One line of a container's output, or a notice from orch about missing lines.
+
+    If a line has no trailing newline, it continues in the next record of the same stream.
+    """
 
     timestamp_unix_ns: int
     stream: str
     line: bytes
-    #: In a notice: the number of lines that it stands for.
+    #: If this is a notice about skipped lines, their number. Otherwise 0.
     skipped: int = 0
-    #: In a notice without a text: the lines up to this time have expired before they were read.
+    #: If this is a notice about lines that expired before they were read, the time of the newest. Such a notice has no
+    #: text.
     expired_until_unix_ms: int = 0
 
 
 class _Record(msgspec.Struct):
-    """A line of a log file."""
+    """The JSON object on one line of a log file."""
 
     log: str
     stream: str
@@ -65,11 +69,11 @@ class LineJoiner:
 
     @property
     def is_within_line(self) -> bool:
-        """Whether a line waits for its next record."""
+        """Whether a split line has begun and its remaining records are still to come."""
         return bool(self._unfinished)
 
     def candidates(self, block: Block) -> Iterator[bytes]:
-        """Yields the records that `join` needs, unparsed."""
+        """Yields the unparsed records of a block that must be passed to `join`. In this class, that is all of them."""
         return iter(block.records())
 
     def clear(self) -> None:
@@ -77,7 +81,7 @@ class LineJoiner:
         self._unfinished.clear()
 
     def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
-        """Yields the lines that these records complete, and keeps the rest for the next call."""
+        """Yields the lines that these records complete, and buffers unfinished lines for the next call."""
         for record in records:
             if record.skipped:
                 yield from self.flush()
@@ -89,6 +93,6 @@ class LineJoiner:
                 self._unfinished[record.stream] = joined
 
     def flush(self) -> Iterator[LogEntry]:
-        """Yields the unfinished lines as they are."""
+        """Yields the buffered unfinished lines as they are, and forgets them."""
         unfinished, self._unfinished = self._unfinished, {}
         yield from unfinished.values()

@@ -18,39 +18,48 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How much of its logs a node keeps."""
+    """The retention policy for a node's logs: their maximum age and total size."""
 
     age_ms: int = defaults.LOG_KEEP_MS
-    #: 0 selects the default, which depends on the disk.
+    #: The maximum total size. 0 selects the default, which depends on the size of the disk.
     size_bytes: int = 0
 
     def size_on(self, disk: os.statvfs_result) -> int:
-        """Returns the budget in bytes while a disk has room."""
+        """Returns how many bytes the node's logs may use on this disk, as long as the disk is not filling up."""
         share = disk.f_blocks * disk.f_frsize * defaults.LOG_BUDGET_PERCENT // 100
         return self.size_bytes or min(share, defaults.LOG_BUDGET_BYTES) or defaults.LOG_BUDGET_BYTES
 
     def files_per_log(self, disk: os.statvfs_result) -> int:
-        """Returns the ``max-file`` of a task that sets no limits. It also holds while the agent is not running."""
+        """Returns the default number of rotated files (``max-file``) for a task that sets no log limits.
+
+        The runtime enforces this limit, so it also applies while the agent is not running.
+        """
         fitting = self.size_on(disk) // 2 // defaults.LOG_MAX_SIZE_BYTES
         return max(defaults.LOG_MAX_FILES, min(fitting, defaults.LOG_AUTOMATIC_FILES))
 
 
 class KeptFile(NamedTuple):
-    """A file of a log. The newest one also counts the log's directory and record."""
+    """One file of a log, as the retention policy sees it.
+
+    The size and inodes of a log's newest file include the log's directory and metadata.
+    """
 
     key: str
     origin: LogOrigin
     written_unix_ms: int
     size_bytes: int
     inodes: int
-    #: A container may still append to it, so it can only be emptied.
+    #: Whether a container may still append to the file, in which case it can be truncated but not deleted.
     is_open: bool = False
 
 
 def files_to_delete(
     files: Iterable[KeptFile], retention: Retention, disk: os.statvfs_result, now_ms: int
 ) -> list[KeptFile]:
-    """Returns the files that are too old, and those that do not fit the budgets of bytes and inodes."""
+    """Returns the log files to delete: those that are too old, and enough others to meet the byte and inode budgets.
+
+    Both budgets shrink when the disk is nearly full.
+    """
     ordered = sorted(files, key=attrgetter("is_open", "written_unix_ms"))
     room_bytes = disk.f_bavail * disk.f_frsize + sum(file.size_bytes for file in ordered)
     budget_bytes = _shrunk(retention.size_on(disk), room_bytes, disk.f_blocks * disk.f_frsize)
@@ -59,34 +68,45 @@ def files_to_delete(
 
     kept = [file for file in ordered if file.is_open or file.written_unix_ms > now_ms - retention.age_ms]
     kept = _fitting(kept, budget_bytes, attrgetter("size_bytes"), attrgetter("origin"))
-    # Emptying a file frees no inode.
+    # An open file can only be truncated, which frees no inode.
     still_open = [file for file in kept if file.is_open]
     budget_inodes -= sum(file.inodes for file in still_open)
     closed = [file for file in kept if not file.is_open]
     closed = _fitting(closed, budget_inodes, attrgetter("inodes"), attrgetter("origin"))
-    # Two files of a log can have the same time and size.
+    # Compare by identity, because two files of a log can have the same time and size.
     staying = set(map(id, still_open + closed))
     return [file for file in ordered if id(file) not in staying]
 
 
 def marks_to_keep(marks: Mapping[LogOrigin, int]) -> dict[LogOrigin, int]:
-    """Limits the number of the times up to which the logs of slots have expired."""
+    """Returns the expiry marks to keep, at most `LOG_EXPIRY_MARKS`.
+
+    A mark records the time up to which the logs of one slot have been deleted. The team and service with the most marks
+    lose their oldest first.
+    """
     ordered = sorted(marks.items(), key=itemgetter(1))
     return dict(_fitting(ordered, defaults.LOG_EXPIRY_MARKS, lambda _mark: 1, itemgetter(0)))
 
 
 def _shrunk(budget: int, room: int, capacity: int) -> int:
-    """Lowers a budget so that a part of the disk stays free. `room` is what would be free without any logs."""
+    """Returns a budget of bytes or inodes for logs, lowered if necessary so that a part of the disk stays free.
+
+    `room` is what would be free without any logs, and `capacity` is the size of the disk.
+    """
     if not capacity:  # an unlimited file system
         return budget
     most = capacity * defaults.LOG_FLOOR_PERCENT // 100
-    # Logs leave half of the last room. If another process takes that again and again, they must stop shrinking.
+    # On a nearly full disk, logs may keep half of the remaining room. If another process keeps taking the other half,
+    # the budget must still not shrink to nothing.
     floor = min(most, max(room // 2, most // 10))
     return min(budget, max(floor, room - capacity * defaults.LOG_FREE_PERCENT // 100))
 
 
 def _fitting(items: list[_T], budget: int, cost: Callable[[_T], int], origin: Callable[[_T], LogOrigin]) -> list[_T]:
-    """Drops items until the rest fits. In the team that has the most, the service with the most loses its first."""
+    """Returns the items that remain after dropping enough of them to bring their total cost within the budget.
+
+    Each step takes the team with the highest cost, and drops the earliest item of that team's most costly service.
+    """
     excess = sum(map(cost, items)) - budget
     if excess <= 0:
         return items
@@ -103,7 +123,7 @@ def _fitting(items: list[_T], budget: int, cost: Callable[[_T], int], origin: Ca
 
 
 def _largest_first(queues: Iterable[Sequence[_T]], cost: Callable[[_T], int]) -> list[_T]:
-    """Merges queues. Each item comes from the queue whose remaining items cost the most."""
+    """Merges queues into one list, always taking the next item from the queue whose remaining items cost the most."""
 
     def with_remainder(queue: Sequence[_T]) -> Iterator[tuple[int, _T]]:
         remainder = sum(map(cost, queue))

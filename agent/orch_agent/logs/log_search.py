@@ -1,4 +1,4 @@
-"""Finds a fixed text in a log, without parsing the records that cannot contain it."""
+"""Searches a log for a fixed string, without parsing the records that cannot contain it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from orch_model.log_text import LogText
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
 
-#: The runtime splits a long line up to three bytes early, so that it splits no character.
+#: The shortest record that can be a non-final part of a split line. The runtime splits a long line up to three bytes
+#: early, to keep a UTF-8 character whole.
 PART_BYTES = defaults.LOG_LINE_BYTES - 3
 _HEAD_BYTES: Final = len('{"log":"')
 #: For a text of this length or more, memmem(3) is up to three times as fast as `bytes.find`.
@@ -24,7 +25,10 @@ _memmem: Final = function("memmem", c_char_p, c_size_t, c_char_p, c_size_t, resu
 
 
 def long_records(block: Block) -> Iterator[int]:
-    """Yields the offsets of the records that are long enough to be continued. It looks at few of the bytes."""
+    """Yields the offsets of a block's records that are long enough to be a non-final part of a split line.
+
+    It is fast because it examines only a few of the block's bytes.
+    """
     data, end = block
     start = 0
     while start + PART_BYTES < end:
@@ -36,10 +40,10 @@ def long_records(block: Block) -> Iterator[int]:
 
 
 class LineFinder(LineJoiner):
-    """Reassembles only the lines that contain a text. As in grep, each of them ends with a newline.
+    """A `LineJoiner` that yields only the lines containing the search text, each with a final newline as in grep.
 
-    A short record without a newline ends its line, because the process has exited there. Of a line that is longer than
-    `LOG_BATCH_BYTES`, the parts with the text count as lines.
+    A short record without a newline ends its line, because the process has exited there. A line that is longer than
+    `LOG_BATCH_BYTES` is searched in parts, and each matching part is yielded as a line.
     """
 
     def __init__(self, options: LogsOptions) -> None:
@@ -49,7 +53,10 @@ class LineFinder(LineJoiner):
         self._alphabet = set(self._escaped)
 
     def candidates(self, block: Block) -> Iterator[bytes]:
-        """Yields the records that may belong to a matching line. Pass each to `join` before taking the next."""
+        """Yields the unparsed records of a block that may belong to a matching line.
+
+        Pass each record to `join` before taking the next, because the choice depends on whether a line is unfinished.
+        """
         data, end = block
         position = 0
         for start in sorted({*self._hits(block), *long_records(block), end}):
@@ -63,20 +70,22 @@ class LineFinder(LineJoiner):
                 position = newline + 1
 
     def _hits(self, block: Block) -> Iterator[int]:
-        """Yields the offsets of the records whose output, as JSON, contains the text as JSON."""
+        """Yields the offsets of a block's records whose raw JSON output contains the JSON-escaped search text."""
         data = self._text.fold(block.data)
-        if not all(map(data.__contains__, self._alphabet)):  # Looking for one byte is many times faster.
+        # First rule the block out by a missing byte, because searching for a single byte is many times faster.
+        if not all(map(data.__contains__, self._alphabet)):
             return
         if len(self._escaped) >= _MEMMEM_BYTES and not _memmem(data, block.end, self._escaped, len(self._escaped)):
             return
         newline = -1
         while (found := data.find(self._escaped, newline + 1 + _HEAD_BYTES, block.end)) >= 0:
             newline = data.index(b"\n", found)
-            if data.find(b'"stream"', found + 1, newline) >= 0:  # Otherwise it is in the stream's name or the time.
+            # The output precedes "stream". A later match is in the stream's name or the timestamp.
+            if data.find(b'"stream"', found + 1, newline) >= 0:
                 yield data.rfind(b"\n", 0, found) + 1
 
     def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
-        """Yields the matching lines that these records complete, and keeps the rest for the next call."""
+        """Yields the matching lines that these records complete, and buffers unfinished lines for the next call."""
         for record in records:
             start = self._unfinished.pop(record.stream, None)
             joined = replace(start, line=start.line + record.line) if start else record
@@ -90,7 +99,7 @@ class LineFinder(LineJoiner):
                 yield from self._if_matching(joined)
 
     def flush(self) -> Iterator[LogEntry]:
-        """Yields the unfinished lines that match."""
+        """Yields the buffered unfinished lines that contain the search text, and empties the buffer."""
         for entry in super().flush():
             yield from self._if_matching(entry)
 

@@ -1,4 +1,7 @@
-"""Selects the lines of a log that a request asks for, in short steps."""
+"""Selects the lines of a log that a request asks for: by tail, time range, stream and search text.
+
+The work is done by generators that can be interrupted frequently, so that `log_turns` can share one thread fairly.
+"""
 
 from __future__ import annotations
 
@@ -18,27 +21,27 @@ from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
 from orch_support.loggers import report_damage
 
-#: How much of a log's end is read first for a tail.
+#: The size of the first window at a log's end that is read for a tail. It grows until it has enough lines.
 TAIL_WINDOW_BYTES = 128 * 1024
-#: A window may begin within a split line, so it must have this many lines before the tail.
+#: How many extra lines a window must have before the tail, because the window may begin within a split line.
 TAIL_SPARE_LINES = 100
 #: Checking the times of a block costs as much as parsing this many records.
 _FEW_RECORDS: Final = 50
 #: The approximate overhead of a line in memory. It counts towards the tail limit, so empty lines are limited too.
 _RECORD_OVERHEAD_BYTES = 256
-#: A tail may have this part of the limit, whatever the client's other tails hold.
+#: The fraction of the client's memory limit that each tail may always use, however much its other tails use.
 _ASSURED_SHARE: Final = 1 / 64
 
 
 @dataclass
 class TailMemory:
-    """What all tails of a client hold."""
+    """The memory that all tail buffers of one client use together, which `LOG_TAIL_BYTES` limits."""
 
     size_bytes: int = 0
 
 
 class Selection:
-    """One request's way through one log."""
+    """Reads one log for one request, and yields the lines that the request's options select."""
 
     def __init__(self, reader: LogReader, options: LogsOptions, memory: TailMemory | None = None) -> None:
         self._reader = reader
@@ -49,12 +52,15 @@ class Selection:
         self._joiner = LineFinder(options) if options.grep else LineJoiner()
 
     def close(self) -> None:
-        """Closes the reader, and frees the memory of a tail."""
+        """Closes the log reader, and frees any lines that are buffered for a tail."""
         self._reader.close()
         self._tail.clear()
 
     def existing(self, *, will_follow: bool = False) -> Steps:
-        """Yields the lines that exist now."""
+        """Yields the selected lines that the log already has, or only the last of them if the request has a tail.
+
+        With `will_follow`, a search keeps unfinished lines buffered until their remaining parts arrive.
+        """
         count = self._options.tail_lines
         if count < 0:
             yield from self._with_losses(self._to_end())
@@ -63,7 +69,8 @@ class Selection:
         late_bytes = yield from self._bytes_after_range()
         window_bytes = TAIL_WINDOW_BYTES
         while True:
-            # Each window repeats the work of the last one, so a large one is not worth trying.
+            # Each window repeats the work of the previous one, so read the whole log if the window would be a large
+            # part of it.
             is_whole = 8 * window_bytes > self._reader.size_bytes() - late_bytes
             self._reader.rewind()
             if not is_whole:
@@ -84,13 +91,20 @@ class Selection:
             window_bytes *= 4
 
     def fresh(self) -> Steps:
-        """Yields the lines that were written since the last read, or a notice and the newest `backlog_lines`."""
+        """Yields the selected lines that were written since the last read, when following a log.
+
+        If the request sets `backlog_lines` and more lines than that have arrived, it yields a notice about the skipped
+        lines, followed by only the newest.
+        """
         if not self._options.backlog_lines:
             return self._with_losses(self._to_end())
         return self._with_losses(self._newest_matches() if self._options.grep else self._newest_records())
 
     def unfinished(self, *, may_continue: bool) -> Iterator[LogEntry]:
-        """Yields the lines that have no end yet. A search waits for it, because the text may span both parts."""
+        """Yields the selected lines that are still buffered because they have no final newline yet.
+
+        A search yields nothing while the lines `may_continue`, because the search text may span both parts of a line.
+        """
         if not (may_continue and self._options.grep):
             yield from filter(self._is_wanted, self._joiner.flush())
 
@@ -102,7 +116,7 @@ class Selection:
         yield from self._loss_notice()
 
     def _loss_notice(self) -> Steps:
-        """Yields a notice if the reader has missed lines of the time range since the last one."""
+        """Yields a notice if lines in the requested time range were deleted unread since the previous notice."""
         loss, self._reader.loss = self._reader.loss, None
         if loss is None or loss.until_unix_ms < self._options.since_unix_ms:
             return
@@ -111,7 +125,10 @@ class Selection:
         yield LogEntry(loss.until_unix_ms * 1_000_000, "orch", b"", expired_until_unix_ms=loss.until_unix_ms)
 
     def _bytes_after_range(self) -> Generator[None, None, int]:
-        """Estimates how much of the log's end is too new for a tail. A search parses little, and needs no estimate."""
+        """Estimates how many bytes at the log's end are newer than the requested time range, for a tail to skip.
+
+        For a search, the result is 0: it parses few records anyway, and needs no estimate.
+        """
         if not self._options.until_unix_ms or self._options.grep:
             return 0
         end = 0
@@ -139,7 +156,10 @@ class Selection:
         tail.clear()
 
     def _newest_records(self) -> Steps:
-        """Does not parse what it skips."""
+        """Yields the last `backlog_lines` of the new records, after a notice with the number of skipped records.
+
+        The skipped records are not parsed.
+        """
         newest = deque[bytes](maxlen=self._options.backlog_lines)
         total = 0
         for block in self._blocks():
@@ -152,7 +172,10 @@ class Selection:
         yield from self._lines(newest)
 
     def _blocks(self) -> Iterator[Block]:
-        """Yields the blocks that exist now. It ends even if the container writes faster than the caller reads."""
+        """Yields the log's unread blocks, up to about its current end, and skips parts far outside the time range.
+
+        The iteration ends even if the container writes faster than the caller reads.
+        """
         reader = self._reader
         end = reader.passed_bytes + reader.most_unread_bytes()
         while reader.passed_bytes <= end:
@@ -166,7 +189,10 @@ class Selection:
 
     @property
     def _may_skip(self) -> bool:
-        """A line has the time of its first record, so its other records are needed whatever their time."""
+        """Whether records may be skipped because of their time: there is a time range, and no line is unfinished.
+
+        A split line has the time of its first record, so its other records are needed whatever their time.
+        """
         return self._range.is_limited and not self._joiner.is_within_line
 
     def _to_end(self) -> Steps:
@@ -202,16 +228,19 @@ def _skip_notice(count: int, following: LogEntry) -> LogEntry:
 
 
 class _Tail:
-    """Keeps the last `count` lines, while `memory` is within `LOG_TAIL_BYTES`. A split line counts once."""
+    """A buffer of the last `count` lines of a log, in which a split line counts once.
+
+    It also drops its oldest lines while the client's tails together, counted in `memory`, exceed `LOG_TAIL_BYTES`.
+    """
 
     def __init__(self, count: int, memory: TailMemory) -> None:
         self._memory = memory
         self._count = count
-        #: How many lines it has seen.
+        #: How many lines have been added, including those that were dropped again.
         self.lines = 0
-        #: Each entry with the number of its line.
+        #: The buffered entries, each with the number of its line.
         self._kept: deque[tuple[int, LogEntry]] = deque()
-        #: The number of the line that each stream continues.
+        #: The number of the unfinished line of each stream (stdout or stderr).
         self._unfinished: dict[str, int] = {}
         self._size_bytes = self._last_omitted = 0
 

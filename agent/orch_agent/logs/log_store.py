@@ -1,4 +1,7 @@
-"""Keeps a node's logs, each in a directory with the record of its origin, and applies the retention to them."""
+"""Stores a node's container logs, and applies the retention policy to them.
+
+Each log has its own directory, with a metadata file that says which task wrote it (its origin).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,8 @@ _LOG_FILE: Final = "container.log"
 _LOG_FILES: Final = re.compile(re.escape(_LOG_FILE) + r"(?:\.(\d+))?")
 _ORIGIN_FILE: Final = "origin.json"
 _MARKS_FILE: Final = "expired.json"
-#: Logs are measured this often, and whenever the disk has lost some inodes or a share of the budget.
+#: The interval at which the retention policy is applied. It is also applied whenever the disk's free inodes or free
+#: space have fallen by the amounts below, the latter as a share of the logs' budget.
 _TRIM_INTERVAL_S: Final = 300.0
 _TRIM_AFTER_INODES: Final = 500
 _TRIM_AFTER_SHARE: Final = 0.02
@@ -47,33 +51,35 @@ log = loggers.get("logs")
 
 
 class _File(NamedTuple):
-    #: 0 for the newest file.
+    #: The rotation number, which is 0 for the newest file.
     number: int
     written_unix_ms: int
     size_bytes: int
 
 
 class KeptLog(NamedTuple):
-    """A log as it was last seen on the disk."""
+    """The origin and files of one stored log, as of the last scan of its directory."""
 
     origin: LogOrigin
-    #: Oldest first.
+    #: The log's files, oldest first.
     files: tuple[_File, ...] = ()
-    #: The time of the newest line that it has lost, or 0.
+    #: The time of the newest line that has been deleted from the log, or 0.
     expired_unix_ms: int = 0
-    #: Whether it may have changed since.
+    #: Whether a container could still write to the log, so that it may have changed since the scan.
     is_open: bool = True
 
 
 class LogStore:
-    """The logs of a node, by `container_key`. All methods block, except `path`, `note` and `run`.
+    """The container logs on a node's disk, by `container_key`. It creates, finds and expires them.
+
+    All methods block on disk I/O, except `path`, `note` and `run`.
 
     Args:
-        root: their directory.
+        root: the directory of the logs.
         retention: how much to keep.
-        cluster_id: the records of other clusters count as unknown.
+        cluster_id: this cluster's ID. The origin of a log from another cluster counts as unknown.
         teams: returns the cluster's teams.
-        is_open: returns whether a container may still write to a log. Threads call it.
+        is_open: returns whether a container may still write to a log. It is called from other threads.
     """
 
     def __init__(
@@ -91,15 +97,15 @@ class LogStore:
         self._teams = teams
         self._is_open = is_open
         self.files_per_log = retention.files_per_log(os.statvfs(root))
-        #: Guards the next three. A task that starts does not wait for it.
+        #: Protects the next three attributes. Starting a task does not need this lock.
         self._lock = threading.Lock()
         self._is_loaded = False
         self._logs: dict[str, KeptLog] = {}
-        #: For each slot, the time of the newest line of its deleted logs.
+        #: The expiry marks: for each slot, the time of the newest line in its deleted logs.
         self._marks: dict[LogOrigin, int] = {}
-        #: Keeps a directory from being created and deleted at once.
+        #: Keeps a log's directory from being created and deleted at the same time.
         self._directory_lock = threading.Lock()
-        #: The origins that `_logs` may lack.
+        #: The origins of new or changed logs, by key, which `_catch_up` has yet to merge into `_logs`.
         self._noted: dict[str, LogOrigin] = {}
 
     def path(self, key: str) -> Path:
@@ -107,7 +113,7 @@ class LogStore:
         return self._root / key / _LOG_FILE
 
     def create(self, task: Task) -> None:
-        """Makes the directory and the record of a task's log, unless they exist."""
+        """Creates the directory and the origin metadata for a task's log, unless they exist."""
         key = container_key(task)
         origin = origin_of(task, self._cluster_id, self._teams())
         with self._directory_lock, suppress(FileExistsError):
@@ -116,23 +122,26 @@ class LogStore:
         self._noted.setdefault(key, origin)
 
     def note(self, task: Task) -> None:
-        """Has the record of an assigned task corrected, because the task's owner may have changed."""
+        """Schedules an update of the origin metadata of a task's log, because the task's owner may have changed."""
         self._noted[container_key(task)] = origin_of(task, self._cluster_id, self._teams())
 
     def remove(self, key: str) -> None:
-        """Deletes a log without a trace."""
+        """Deletes a log's directory. Unlike expiry, this leaves no mark that tells readers about the deleted lines."""
         with self._lock:
             shutil.rmtree(self._root / key, ignore_errors=True)
             self._logs.pop(key, None)
 
     def remove_all_but(self, keys: Collection[str]) -> None:
-        """Deletes the other logs, when the node leaves its cluster."""
+        """Deletes all logs except those in `keys`, and all expiry marks. Used when the node leaves its cluster."""
         for key in set(self._keys_on_disk()).difference(keys):
             self.remove(key)
         (self._root / _MARKS_FILE).unlink(missing_ok=True)
 
     def find(self, is_wanted: Callable[[str, LogOrigin], bool]) -> tuple[dict[str, KeptLog], dict[LogOrigin, int]]:
-        """Returns some logs as they are now, and the times up to which all slots have lost whole logs."""
+        """Returns the current state of the logs that `is_wanted` accepts, by key, and the expiry marks of all slots.
+
+        An expiry mark is the time of the newest line in a slot's deleted logs.
+        """
         with self._lock:
             self._catch_up()
             logs = dict(self._logs)
@@ -140,7 +149,10 @@ class LogStore:
         return {key: self._current(key, kept) for key, kept in logs.items() if is_wanted(key, kept.origin)}, marks
 
     async def run(self, knows_containers: Callable[[], bool]) -> None:
-        """Applies the retention until cancelled, once `is_open` can be trusted."""
+        """Applies the retention policy periodically and whenever the disk fills up, until cancelled.
+
+        It does nothing until `knows_containers` returns True, because `is_open` cannot be trusted before that.
+        """
         interval_s = min(_TRIM_INTERVAL_S, self._retention.age_ms / 4000)
         due_s = 0.0
         least_bytes = least_inodes = 0.0
@@ -162,7 +174,7 @@ class LogStore:
                 least_inodes = max(least_inodes, disk.f_favail - _TRIM_AFTER_INODES)
 
     def trim(self, now_ms: int) -> None:
-        """Deletes what the retention does not keep."""
+        """Deletes the log files that exceed the retention policy, and records up to when each slot's logs are gone."""
         with self._lock:
             self._catch_up()
             self._logs = {key: self._current(key, kept) for key, kept in self._logs.items()}
@@ -187,7 +199,8 @@ class LogStore:
         return os.statvfs(self._root)
 
     def _delete_oldest(self, key: str, count: int) -> None:
-        kept = self._scan(key, self._logs[key].origin)  # A rotation may have renamed its files.
+        # Scan again, because a rotation may have renamed the log's files.
+        kept = self._scan(key, self._logs[key].origin)
         with self._directory_lock:
             if count >= len(kept.files) and not self._is_open(key):
                 shutil.rmtree(self._root / key, ignore_errors=True)
@@ -201,7 +214,11 @@ class LogStore:
         self._logs[key] = self._scan(key, kept.origin)
 
     def _catch_up(self) -> None:
-        """Reads the records at the first call, and stores the noted ones."""
+        """Brings the in-memory index of logs up to date. The caller must hold `_lock`.
+
+        The first call loads all origins and expiry marks from disk. Every call applies the origins that `create` and
+        `note` have queued, and writes the changed ones to disk.
+        """
         if not self._is_loaded:
             self._logs = {key: KeptLog(self._read_origin(key)) for key in self._keys_on_disk()}
             marks = _read(self._root / _MARKS_FILE, list[tuple[LogOrigin, int]], "earlier expiry is not reported")
@@ -219,7 +236,7 @@ class LogStore:
             self._logs[key] = KeptLog(origin)
 
     def _keys_on_disk(self) -> Iterable[str]:
-        # The directory may be a file system of its own.
+        # The directory may be a mount point, in which case it can contain lost+found.
         return [path.name for path in self._root.glob("*") if path.is_dir() and path.name != "lost+found"]
 
     def _read_origin(self, key: str) -> LogOrigin:
@@ -235,7 +252,7 @@ class LogStore:
         expired_ms = 0
         with suppress(FileNotFoundError), os.scandir(self._root / key) as entries:
             for entry in entries:
-                with suppress(FileNotFoundError):  # It is being rotated.
+                with suppress(FileNotFoundError):  # The file is being rotated.
                     if entry.name == EXPIRY_FILE:
                         expired_ms = entry.stat().st_mtime_ns // 1_000_000
                     elif match := _LOG_FILES.fullmatch(entry.name):
@@ -245,7 +262,10 @@ class LogStore:
 
 
 def _drop_oldest(path: Path, number: int) -> None:
-    """Deletes a log's oldest file, or empties its only one. Rotations may have raised its number since the scan."""
+    """Deletes a log's oldest file, or truncates it if it is the only file, and records that its lines have expired.
+
+    `number` is the file's rotation number at the last scan. Rotations may have raised it since.
+    """
     while numbered_file(path, number + 1).exists():
         number += 1
     oldest = numbered_file(path, number)
@@ -277,7 +297,10 @@ def _read(path: Path, form: type[_T], effect: str) -> _T | None:
 
 
 def _write(path: Path, value: object) -> None:
-    """Stores a record. A full disk must keep neither a task from starting nor old logs from being deleted."""
+    """Writes a metadata file as JSON, and only logs a failure.
+
+    A full disk must neither keep a task from starting nor keep old logs from being deleted.
+    """
     try:
         write_file(path, msgspec.json.encode(value), durable=False)
     except OSError as error:

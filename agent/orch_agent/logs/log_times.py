@@ -1,6 +1,6 @@
-"""Tells which parts of a log lie outside a time range, without parsing them.
+"""Determines which parts of a log lie outside a time range, without parsing their records.
 
-A clock can be set back, so a log is not sorted: a binary search would miss lines.
+A clock can be set back, so a log is not necessarily sorted by time, and a binary search would miss lines.
 """
 
 from __future__ import annotations
@@ -12,23 +12,24 @@ from typing import Final
 from orch_agent.logs.log_files import Block, LogReader
 from orch_proto.node_pb2 import LogsOptions
 
-#: The distance between two samples of the time.
+#: The distance in a log between two sampled timestamps.
 STRIDE_BYTES = 256 * 1024
 _SAMPLE_BYTES: Final = 4096
-#: A clock may go back by this much between two samples, or before a log's last write, and no line is missed.
+#: How far the clock may be set back between two samples, or before a log's last write, without lines being missed.
 CLOCK_STEP_S: Final = 3600
 _YEAR_9999_S: Final = 253_370_764_800
-#: Output cannot imitate this, because its quotes and newlines are escaped.
+#: Matches a record's timestamp, and captures it to the second. A container's output cannot imitate this, because its
+#: quotes and newlines are escaped.
 _SECOND: Final = re.compile(rb'"time":"(.{19})[.0-9]{0,10}Z"}\n')
 
 
 def _as_written(unix_s: int) -> bytes:
-    """Returns a second in the form of the records, which sorts by time."""
+    """Formats a Unix time to the second as log records do, so that comparing the bytes compares the times."""
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(min(max(unix_s, 0), _YEAR_9999_S))).encode()
 
 
 class TimeRange:
-    """The times that a request asks for."""
+    """The time range of a logs request (``since`` and ``until``), with fast checks on unparsed log data."""
 
     def __init__(self, options: LogsOptions) -> None:
         self.is_limited = bool(options.since_unix_ms or options.until_unix_ms)
@@ -44,14 +45,18 @@ class TimeRange:
         return self._since_ns <= unix_ns < self._until_ns
 
     def excludes(self, block: Block) -> bool:
-        """Returns whether every record is known to lie outside the range."""
+        """Returns whether every record of a block is known to lie outside the time range."""
         first = _SECOND.search(block.data)
         if first is None or self._first <= first[1] <= self._last:
             return False
         return not any(self._first <= second <= self._last for second in set(_SECOND.findall(block.data)))
 
     def skippable_bytes(self, reader: LogReader) -> int:
-        """Returns how far a reader may skip: one stride if its ends are in order, and far to one side of the range."""
+        """Returns how many bytes the reader can skip because they are outside the time range, or 0.
+
+        It samples the timestamps at the reader's position and `STRIDE_BYTES` ahead. The bytes between can be skipped if
+        the two are in order, and both are more than `CLOCK_STEP_S` before the range or both that far after it.
+        """
         here = _SECOND.search(reader.peek(0, _SAMPLE_BYTES))
         if here is None or self._long_before <= here[1] <= self._long_after:
             return 0

@@ -1,7 +1,7 @@
-"""Shares one thread among all readers of logs, so that any number of them takes one core at most.
+"""Shares one thread among all log readers, so that together they use at most one CPU core.
 
-Clients take short turns. A reader that waits for its caller or for new lines holds no turn, and one whose caller has
-left gets no further turn.
+Clients get short time slices of the thread ("turns") in rotation. A reader that is waiting for its caller or for new
+lines uses no time slice, and a reader whose caller has disconnected gets no further ones.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from weakref import WeakValueDictionary
 from orch_agent.logs.log_records import LogEntry
 from orch_proto import defaults
 
-#: Work that yields lines, and None wherever else it can be interrupted.
+#: An interruptible job: an iterator that yields log lines, and yields None at other points where it can be paused.
 Steps = Iterator[LogEntry | None]
 
 CHUNK_LINES: Final = 500
 _TURN_S: Final = 0.02
-#: After each system call, the event loop would wait 5 ms for the GIL. So the thread gives it up this often.
+#: How often the reader thread releases the GIL. Otherwise, the event loop would wait 5 ms for the GIL after each of its
+#: system calls.
 _BURST_S: Final = 0.001
 _PAUSE_S: Final = 1e-6
 _thread: Final = ThreadPoolExecutor(1, "logs")
@@ -29,7 +30,10 @@ _turns: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
 
 
 async def in_turns(client: str, steps: Steps) -> AsyncGenerator[list[LogEntry]]:
-    """Runs steps in the thread, and yields their lines in chunks."""
+    """Runs a log-reading job in the shared thread, one time slice at a time, and yields its lines in chunks.
+
+    All jobs of one client share a single place in the thread's queue, so a client cannot crowd out others.
+    """
     is_done = False
     while not is_done:
         async with _turns.setdefault(client, asyncio.Lock()):
@@ -39,12 +43,15 @@ async def in_turns(client: str, steps: Steps) -> AsyncGenerator[list[LogEntry]]:
 
 
 def after_turn(clean_up: Callable[[], None]) -> None:
-    """Calls a function in the thread, where the turn of a cancelled reader may still be running."""
+    """Schedules a clean-up function in the shared reader thread.
+
+    It therefore runs only after the current time slice, which a cancelled reader may still be using.
+    """
     _thread.submit(clean_up)
 
 
 def _take_turn(steps: Steps) -> tuple[list[LogEntry], bool]:
-    """Returns the next lines, and whether the steps have ended."""
+    """Runs a job for one time slice or until a chunk is full. Returns its lines, and whether the job has ended."""
     chunk = []
     size_bytes = 0
     started_s = paused_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Tells the followers of logs when there is something to read."""
+"""Uses inotify to wake the readers that follow a log when the log changes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,17 @@ from orch_kernel import KernelError, inotify
 from orch_support import loggers
 
 log = loggers.get("task")
-#: A watch ends with its first event, so a task that writes faster than anyone reads does not keep waking the agent.
+#: The events to watch. A watch ends with its first event, so a task that writes faster than anyone reads does not keep
+#: waking the agent.
 _MASK = inotify.IN_MODIFY | inotify.IN_CREATE | inotify.IN_MOVED_TO | inotify.IN_ONESHOT
 
 
 class LogWatcher:
-    """Shares one inotify instance among all followers, because a user has few. It is open while there are followers."""
+    """Watches log directories for changes, on behalf of all readers that follow logs.
+
+    They share one inotify instance, because the kernel allows only a few per user. The instance is open only while
+    there are followers.
+    """
 
     def __init__(self) -> None:
         self._fd = -1
@@ -27,7 +32,10 @@ class LogWatcher:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Must be entered for as long as `next_change` is used."""
+        """Registers a follower for the duration of a ``with`` block, in which it may call `next_change`.
+
+        The inotify instance is closed when the last follower leaves.
+        """
         self._followers += 1
         try:
             yield
@@ -35,18 +43,23 @@ class LogWatcher:
             self._followers -= 1
             if not self._followers and self._fd >= 0:
                 asyncio.get_running_loop().remove_reader(self._fd)
-                asyncio.get_running_loop().run_in_executor(None, os.close, self._fd)  # takes milliseconds
+                # Closing an inotify instance takes milliseconds, so it is done in a thread.
+                asyncio.get_running_loop().run_in_executor(None, os.close, self._fd)
                 self._fd = -1
                 self._changes = {}
 
     def next_change(self, directory: Path) -> asyncio.Future[bool] | None:
-        """Returns a shared future for the next change in a log's directory, or None if the caller has to poll."""
+        """Returns a future that completes at the next change in a log's directory. Followers of a log share it.
+
+        Returns None if the directory cannot be watched, in which case the caller must poll.
+        """
         loop = asyncio.get_running_loop()
         try:
             if self._fd < 0:
                 self._fd = inotify.create()
                 loop.add_reader(self._fd, self._read)
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # The task may still be waiting for its image.
+            # The directory may not exist yet, if the task is still waiting for its image.
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             return self._changes.setdefault(inotify.add_watch(self._fd, str(directory), _MASK), loop.create_future())
         except (KernelError, OSError) as error:
             if not self._has_warned:

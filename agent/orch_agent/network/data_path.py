@@ -30,14 +30,16 @@ log = loggers.get("network")
 POLL_INTERVAL_S: Final = 5.0
 #: The interval between path probes. A probe sends a full-size packet to every peer.
 PROBE_S: Final = 60.0
-#: The most peers in one probe or one check of the routes. In a larger cluster, they take turns.
+#: The most peers in one probe or one check of the kernel's routes. In a larger cluster, peers are checked in rotation.
 MAX_PROBED: Final = 256
 _IP_MTU: Final = 14  # linux/in.h
 _IPV6_MTU: Final = 24  # linux/in6.h
 
 
 def resolve_data_path_address(requested: str) -> str:
-    """Resolves ``--data-path-addr``, which is a local address or an interface whose first address is used.
+    """Returns the IP address for ``--data-path-addr``, which is a local address or the name of an interface.
+
+    For an interface, its first address is used.
 
     Raises:
         InvalidArgument: the host has no such address or interface.
@@ -109,14 +111,18 @@ class DataPath:
         self._fetch_key = fetch_key
         self._peers = peers
         self._changed = changed
-        #: Path MTUs by peer, from probes and from the kernel's routes. The oldest comes first, and 0 means unknown.
+        #: The path MTU to each peer, from probes and from the kernel's routes. The oldest measurement comes first, and
+        #: 0 means unknown.
         self._probed: dict[str, int] = {}
         self._routed: dict[str, int] = {}
         self._probe_due_s = 0.0
         self._largest = 0
 
     async def watch(self, on_new_key: Callable[[], None]) -> None:
-        """Checks the data path periodically until cancelled."""
+        """Checks the overlay MTU and the encryption key periodically, and calls `on_new_key` when the key changes.
+
+        Runs until cancelled, or returns at once if the node has no data-path address.
+        """
         while self.local_node.data_path_address:
             key = self.local_node.key
             await self.check()
@@ -125,14 +131,17 @@ class DataPath:
             await asyncio.sleep(until_tick_s(POLL_INTERVAL_S))
 
     async def refresh_key(self) -> None:
-        """Fetches the node's key, which changes if the WireGuard device is recreated."""
+        """Fetches the node's public WireGuard key, and calls `changed` if it is new.
+
+        A recreated device has a new key.
+        """
         key = await self._fetch_key() if self._fetch_key is not None else b""
         if key != self.local_node.key:
             self.local_node = replace(self.local_node, key=key)
             self._changed(self.local_node)
 
     async def check(self) -> None:
-        """Checks the key and the MTU once, and reports any change."""
+        """Refreshes the encryption key and recomputes the overlay MTU, and calls `changed` if either is new."""
         await self.refresh_key()
         interface = interface_with(self.local_node.data_path_address)
         if interface is None:
@@ -153,7 +162,10 @@ class DataPath:
             self._changed(self.local_node)
 
     async def _probe(self, peers: set[str], largest: int) -> None:
-        """Measures path MTUs. A reduced size is measured twice, to rule out ordinary packet loss."""
+        """Measures the path MTU to new peers with pings of up to `largest` bytes, and periodically to known peers too.
+
+        A result below `largest` is measured twice, to rule out ordinary packet loss.
+        """
         now_s = asyncio.get_running_loop().time()
         targets = list(peers.difference(self._probed))[:MAX_PROBED]
         if now_s >= self._probe_due_s or largest != self._largest:
@@ -168,7 +180,8 @@ class DataPath:
             again = await asyncio.to_thread(probe_packets.path_mtu, narrow, largest)
             found |= {peer: max(found[peer], again.get(peer, 0)) for peer in narrow}
         self._probed = {peer: size for peer, size in self._probed.items() if peer in peers}
-        # A peer whose replies are late keeps its size. For one that ignores pings, rely on the kernel's routes alone.
+        # A peer whose replies are late keeps its previous size. For a peer that ignores pings, only the kernel's routes
+        # count.
         for peer in targets:
             known = self._probed.pop(peer, 0)  # moves it to the end of the queue
             size = found.get(peer, 0)
@@ -176,6 +189,6 @@ class DataPath:
 
 
 def _longest_waiting(peers: set[str], measured: dict[str, int]) -> list[str]:
-    """Returns the peers whose turn it is: new ones, and then those that were measured first."""
+    """Returns up to `MAX_PROBED` peers to measure next: new peers first, then those with the oldest measurements."""
     oldest_first = [peer for peer in measured if peer in peers]
     return [*peers.difference(measured), *oldest_first][:MAX_PROBED]

@@ -1,4 +1,7 @@
-"""Converts assignments into the network process's protocol types. The only I/O is one MTU lookup."""
+"""Converts the node's assignments into the networks, services and ports that the network process is told about.
+
+The only I/O is one MTU lookup.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ log = loggers.get("network")
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """This node's data-path settings."""
+    """This node's settings for the data path, which carries overlay traffic between nodes."""
 
     #: The node's ID.
     node_id: str
@@ -36,7 +39,7 @@ class LocalNode:
     data_path_address: str = ""
     #: The MTU of overlay networks that use this address, in bytes.
     mtu: int = defaults.NETWORK_MTU
-    #: The public key for encrypted networks. Without one, they are limited to this node.
+    #: The node's public WireGuard key. Without a key, encrypted networks are limited to this node.
     key: bytes = b""
     #: The data-path addresses of unresponsive nodes. Their tasks get no new connections unless the service has no other
     #: tasks.
@@ -44,7 +47,10 @@ class LocalNode:
 
     @classmethod
     def on_this_host(cls, node_id: str, data_path_address: str) -> LocalNode:
-        """Returns the settings for an address, with the MTU derived from its interface."""
+        """Returns the node's settings for a data-path address, with the MTU derived from the address's interface.
+
+        If the address is not a valid IP address, it logs a warning and returns settings without overlay traffic.
+        """
         if not _ip_version(data_path_address):
             log.warning(
                 "network.overlay_disabled", why=f"the data-path address {data_path_address!r} is not a valid IP address"
@@ -54,30 +60,33 @@ class LocalNode:
 
 
 def spans_nodes(network: objects.Network, local_node: LocalNode) -> bool:
-    """Returns whether a network extends to other nodes. An encrypted network never falls back to plain text."""
+    """Returns whether this node connects a network to other nodes, through the overlay.
+
+    An encrypted network stays local if the node has no key. It never falls back to plain text.
+    """
     is_overlay = network.spec.driver in {"", "overlay"} and bool(network.vni)
     lacks_key = network.spec.encrypted and not local_node.key
     return is_overlay and bool(local_node.data_path_address) and not lacks_key
 
 
 def network_ids_of(service: dispatcher.ServiceEndpoints | None) -> set[str]:
-    """Returns the IDs of a service's networks. A service that is not assigned has none."""
+    """Returns the IDs of a service's networks, or an empty set if `service` is None because it is not assigned."""
     return {attachment.network_id for attachment in service.networks} if service is not None else set()
 
 
 def spanning_networks(
     service: dispatcher.ServiceEndpoints, assigned: Mapping[str, objects.Network], local_node: LocalNode
 ) -> set[str]:
-    """Returns the IDs of those of a service's assigned networks that extend to other nodes."""
+    """Returns the IDs of a service's networks that are assigned to this node and extend to other nodes."""
     networks = filter(None, map(assigned.get, network_ids_of(service)))
     return {network.id for network in networks if spans_nodes(network, local_node)}
 
 
 def desired_network(network: objects.Network, local_node: LocalNode) -> protocol.Network | None:
-    """Converts a network for the network process. Returns None if it has no subnet yet."""
+    """Converts a network into its configuration for the network process. Returns None if it has no subnet yet."""
     if not network.ipam.pools:
         return None
-    # Subnets that were added later have no gateway, and so count as neither version here.
+    # Subnets that were added later have no gateway, so they count as neither IPv4 nor IPv6 here.
     pools = {_ip_version(pool.gateway.split("/")[0]): pool for pool in network.ipam.pools}
     ipv4, ipv6 = pools.get(4, types.IpamPool()), pools.get(6, types.IpamPool())
     spans = spans_nodes(network, local_node)
@@ -113,7 +122,10 @@ def desired_network(network: objects.Network, local_node: LocalNode) -> protocol
 
 
 def _direct_attachment(network: objects.Network) -> DirectSettings | None:
-    """Returns how tasks attach directly to a host interface, or None for a routed network."""
+    """Returns the macvlan or ipvlan settings of a network whose tasks attach directly to a host interface.
+
+    Returns None for any other network.
+    """
     kind = network.spec.driver
     options = network.spec.driver_options
     if kind not in DIRECT_DRIVERS:
@@ -123,7 +135,10 @@ def _direct_attachment(network: objects.Network) -> DirectSettings | None:
 
 
 def is_reachable(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode, *, spans: bool) -> bool:
-    """Returns whether this node can reach a task. Connections to an unreachable endpoint would hang."""
+    """Returns whether this node can reach a task's endpoint. Connections to an unreachable endpoint would hang.
+
+    A task on another node is reachable only if its network extends to other nodes, which `spans` says.
+    """
     return endpoint.node_id == local_node.node_id or (spans and is_remote(endpoint, local_node))
 
 
@@ -133,7 +148,7 @@ def is_remote(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
 
 
 def is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
-    """Returns whether an address belongs to another node and is in the same family as this node's."""
+    """Returns whether a data-path address belongs to another node, and has the same IP version as this node's."""
     version = _ip_version(local_node.data_path_address)
     if not version or data_path_address == local_node.data_path_address:
         return False
@@ -164,11 +179,11 @@ def service_on_network(
     spans: bool,
     is_direct: bool = False,
 ) -> protocol.Service:
-    """Returns a service's configuration on one of its networks.
+    """Builds the network process's configuration for a service on one network: its names, virtual IPs and tasks.
 
     Args:
         service: the service as the leader describes it.
-        attachment: its part for the network.
+        attachment: the part of the service's description that concerns this network.
         rows: the tasks to include.
         local_node: this node.
         spans: whether the network extends to other nodes.
@@ -195,7 +210,8 @@ def service_on_network(
     carries_published_ports = has_ingress_ports and attachment.network_id == service.ingress_network_id
     return protocol.Service(
         id=service.service_id,
-        name=service.name if is_name(service.name) else service.service_id,  # a container's name may be too long
+        # A standalone container's name may be too long for DNS.
+        name=service.name if is_name(service.name) else service.service_id,
         stack_id=service.stack_id,
         guest=attachment.guest,
         aliases=tuple(dict.fromkeys(filter(is_name, attachment.aliases))),
@@ -215,7 +231,7 @@ def service_on_network(
 
 
 def rows_of(attachment: dispatcher.ServiceOnNetwork) -> list[EndpointRow]:
-    """Returns all tasks of a service on a network."""
+    """Returns a row for each task of a service on a network: its endpoint, and whether it accepts connections."""
     serving = [EndpointRow(endpoint, is_serving=True) for endpoint in attachment.endpoints]
     return serving + [EndpointRow(endpoint, is_serving=False) for endpoint in attachment.silent]
 
@@ -223,10 +239,11 @@ def rows_of(attachment: dispatcher.ServiceOnNetwork) -> list[EndpointRow]:
 def published_ports(
     service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str]
 ) -> list[protocol.PublishedPort]:
-    """Returns the ports that this node publishes for a service.
+    """Returns the ports that this node publishes for a service, each with the tasks that it forwards to.
 
     Local tasks are preferred, and they see the client's address. Without a local task, an ingress port forwards to
-    other nodes and a host-mode port is not published.
+    other nodes and a host-mode port is not published. `spanning` has the IDs of the networks that extend to other
+    nodes.
     """
     ingress = next(
         (attachment for attachment in service.networks if attachment.network_id == service.ingress_network_id), None
@@ -277,7 +294,11 @@ def published_ports(
 
 
 def target_port(service: dispatcher.ServiceEndpoints, revision: int, route_or_port: str, usual: int) -> int:
-    """Returns the port at which the tasks of a revision answer a route or published port, or 0 if they cannot."""
+    """Returns the container port on which a revision's tasks serve a route or published port, or 0 if they do not.
+
+    `route_or_port` is the name of the route or published port. The result is `usual` unless the service has a different
+    target for this revision.
+    """
     if revision in service.targets:
         return service.targets[revision].ports.get(route_or_port, usual)
     return usual
@@ -286,7 +307,10 @@ def target_port(service: dispatcher.ServiceEndpoints, revision: int, route_or_po
 def _nearest(
     endpoints: list[dispatcher.TaskEndpoint], local_node: LocalNode, *, spans: bool
 ) -> list[dispatcher.TaskEndpoint]:
-    """Returns the local tasks, or else those on nodes that respond, or else those on any node."""
+    """Returns the best tasks for a published port to forward to.
+
+    These are the local tasks if there are any, or else tasks on responsive nodes, or else tasks on any reachable node.
+    """
     local = [endpoint for endpoint in endpoints if endpoint.node_id == local_node.node_id]
     if local or not spans:
         return local
@@ -295,7 +319,7 @@ def _nearest(
 
 
 def _first_remote(endpoints: Iterable[dispatcher.TaskEndpoint], local_node: LocalNode) -> list[dispatcher.TaskEndpoint]:
-    """Returns as many tasks on other nodes as a port has slots."""
+    """Returns the first endpoints that are on other reachable nodes, up to a port's number of load balancer slots."""
     remote = (endpoint for endpoint in endpoints if is_remote(endpoint, local_node))
     return list(islice(remote, limits.SLOTS))
 
@@ -303,7 +327,11 @@ def _first_remote(endpoints: Iterable[dispatcher.TaskEndpoint], local_node: Loca
 def _with_one_proxy_protocol(
     service: dispatcher.ServiceEndpoints, endpoints: list[dispatcher.TaskEndpoint]
 ) -> tuple[int, list[dispatcher.TaskEndpoint]]:
-    """Returns the version that most tasks expect, and those tasks. The header is sent before a task is chosen."""
+    """Returns the PROXY protocol version that most of a port's tasks expect (0 for none), and only those tasks.
+
+    Revisions may differ in this setting, but a port can use only one version, because the header is sent before a task
+    is chosen.
+    """
     if not service.targets or not endpoints:
         return service.proxy_protocol, endpoints
     groups: dict[int, list[dispatcher.TaskEndpoint]] = {}

@@ -1,4 +1,7 @@
-"""Notices that the host's firewall drops the node's published ports. It sends no packets."""
+"""Detects a host firewall that drops the traffic to the node's published ports.
+
+It only inspects the nftables ruleset, and sends no packets.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +29,19 @@ def _needs_ipv4_forwarding(port: PublishedPort) -> bool:
 
 
 class FirewallMonitor:
-    """Reads the firewall while the node has `published` ports, and again only after it has changed."""
+    """Checks periodically whether the host's firewall blocks the published ports, and says why in `problem`.
+
+    It reads the ruleset only while `published` returns ports that need forwarding, and only if the ruleset has changed.
+    """
 
     def __init__(self, published: Callable[[], Iterable[PublishedPort]]) -> None:
         self._published = published
         self._generation: int | None = None
-        #: See `NodeDescription.firewall_problem`.
+        #: Why no client can reach the published ports, or "". It is reported as `NodeDescription.firewall_problem`.
         self.problem = ""
 
     async def run(self, on_change: Callable[[], None]) -> None:
-        """Runs until cancelled, and calls `on_change` when `problem` changes."""
+        """Checks the firewall periodically until cancelled, and calls `on_change` when `problem` changes."""
         while True:
             await asyncio.sleep(until_tick_s(_INTERVAL_S))
             before = self.problem
@@ -45,7 +51,11 @@ class FirewallMonitor:
                 on_change()
 
     def check(self) -> None:
-        """Updates `problem`. Raises `KernelError`."""
+        """Checks once whether the host's firewall drops forwarded packets, and updates `problem`.
+
+        Raises:
+            KernelError: the nftables ruleset cannot be read.
+        """
         if not any(map(_needs_ipv4_forwarding, self._published())):
             self.problem, self._generation = "", None
             return
@@ -54,6 +64,7 @@ class FirewallMonitor:
             if generation == self._generation:
                 return
             chain = blocking_chain(nftables)
-            if generation == nftables.read_generation():  # otherwise, it may have seen parts of two rulesets
+            # If the ruleset changed during the read, the result may mix two rulesets, and is discarded.
+            if generation == nftables.read_generation():
                 self.problem = drop_policy_summary(chain) if chain else ""
                 self._generation = generation

@@ -19,17 +19,20 @@ _IFREQ = struct.Struct("=16s24s")
 
 
 def overhead_bytes(address: str) -> int:
-    """Returns the VXLAN overhead per packet for an address's family."""
+    """Returns the bytes that VXLAN adds to each packet, which depends on the data-path address's IP version."""
     return vxlan.overhead_bytes(IPV6 if ":" in address else IPV4)
 
 
 def encryption_bytes(address: str) -> int:
-    """Returns the additional overhead per packet on an encrypted network."""
+    """Returns the bytes that WireGuard adds to each packet of an encrypted network, on top of the VXLAN overhead."""
     return wireguard.overhead_bytes(IPV6 if ":" in address else IPV4)
 
 
 def overlay_mtu(address: str) -> int:
-    """Returns the overlay MTU in bytes, or the default if the address is not on a non-loopback interface."""
+    """Returns the MTU of overlay networks for a data-path address: its interface's MTU minus the VXLAN overhead.
+
+    Returns the default MTU if no interface other than loopback has the address.
+    """
     found = interface_with(address)
     if found is None:
         return defaults.NETWORK_MTU
@@ -68,7 +71,7 @@ def _interface_with_ipv6(address: str) -> str:
 
 
 def _ioctl(sock: socket.socket, request: int, name: str) -> bytes:
-    """Runs an interface ioctl and returns the result, or zeros if it fails."""
+    """Runs an ioctl on the named interface, and returns the data part of its struct ifreq, or zeros if it fails."""
     try:
         response = fcntl.ioctl(sock, request, _IFREQ.pack(name.encode(), bytes(24)))
     except OSError:

@@ -1,10 +1,11 @@
 """Detects unresponsive nodes, so that new connections avoid them long before the managers mark them down.
 
-A node pings the nodes that its tasks communicate with. A peer that has never replied is ignored, because a firewall may
-block ICMP. Only the managers decide what happens to tasks.
+A node pings its peers, the nodes that its tasks communicate with. A peer that has never replied is ignored, because a
+firewall may block ICMP. Only the managers decide what happens to tasks.
 
-A slow link also makes a peer unresponsive. So such peers get further pings, whose replies may take seconds. A peer
-that answers none of these either is lost, and the proxy ends its open requests to it.
+A slow link also makes a peer unresponsive ("silent"). So unresponsive peers get additional pings with a timeout of
+several seconds. A peer that does not answer those either counts as lost, and the proxy aborts its open requests to that
+peer's tasks.
 """
 
 from __future__ import annotations
@@ -25,14 +26,17 @@ PING_INTERVAL_S: Final = 1.0
 #: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
 MAX_MISSES: Final = 2
 _TRIES: Final = 3
-#: A reply to the first of these may take four seconds.
+#: The number of pings to a peer that is already unresponsive. It leaves four seconds for a reply to the first.
 _PATIENT_TRIES: Final = 20
-#: This many peers have their turn in each round. At most as many of those that have missed replies are added.
+#: How many peers each round pings, in rotation. Up to as many peers that have missed replies are pinged in addition.
 MAX_PEERS: Final = 256
 
 
 class PeerLiveness:
-    """Chooses the peers to ping, and counts the missed replies of those that have replied before. Performs no I/O."""
+    """Chooses which peer nodes to ping in each round, and decides from missed replies which are unresponsive.
+
+    Only peers that have replied at least once can become unresponsive. Performs no I/O.
+    """
 
     def __init__(self) -> None:
         self._has_replied: set[str] = set()
@@ -40,7 +44,10 @@ class PeerLiveness:
         self._waiting: list[str] = []
 
     def next_round(self, peers: Callable[[], Collection[str]]) -> list[str]:
-        """Returns the peers to ping. `peers` is only called once all of them have had their turn."""
+        """Returns the addresses to ping in this round: the next peers in rotation, and peers that missed replies.
+
+        `peers` returns all current peers, and is called only when a rotation has finished.
+        """
         if not self._waiting:
             current = set(peers())
             self._waiting = list(current)
@@ -51,7 +58,7 @@ class PeerLiveness:
         return list(dict.fromkeys(turn + fewest_misses_first[:MAX_PEERS]))
 
     def record_round(self, targets: Collection[str], answered: Collection[str]) -> frozenset[str]:
-        """Records a round of pings and returns the unresponsive peers."""
+        """Records which of the pinged `targets` have answered, and returns all peers that are now unresponsive."""
         self._has_replied.update(answered)
         for address in answered:
             self._missed.pop(address, None)
@@ -60,7 +67,7 @@ class PeerLiveness:
 
 
 class PeerMonitor:
-    """Pings peers periodically.
+    """Pings the node's peers periodically, and reports which of them are unresponsive or lost.
 
     Args:
         peers: returns the data-path addresses to ping.
@@ -72,12 +79,12 @@ class PeerMonitor:
         self._changed = changed
         self._liveness = PeerLiveness()
         self._silent: frozenset[str] = frozenset()
-        #: When each unresponsive peer became so or last sent a late reply, on the monotonic clock.
+        #: For each unresponsive peer, when it became unresponsive or last sent a late reply, on the monotonic clock.
         self._heard_s: dict[str, float] = {}
         self._has_silent = asyncio.Event()
 
     async def watch(self) -> None:
-        """Runs until cancelled."""
+        """Pings the peers about once a second, and reports changes of the unresponsive set. Runs until cancelled."""
         targets: Collection[str] = ()
         while True:
             await asyncio.sleep(PING_INTERVAL_S if targets else until_tick_s(PING_INTERVAL_S))
@@ -93,7 +100,11 @@ class PeerMonitor:
                 self._changed(silent)
 
     async def watch_silent(self, changed: Callable[[frozenset[str]], None]) -> None:
-        """Calls `changed` with the set of lost peers whenever it changes. Runs until cancelled."""
+        """Pings the unresponsive peers with a long timeout, to find those that are lost. Runs until cancelled.
+
+        A peer is lost once it has sent no reply for `PEER_LOST_MS`. `changed` is called with the set of lost peers
+        whenever that set changes.
+        """
         lost: frozenset[str] = frozenset()
         while True:
             if not self._silent and not lost:

@@ -34,11 +34,14 @@ def addresses_at(host_ip: str) -> list[str]:
 
 
 async def try_ports(network: PacketLink, ports: Iterable[types.PortConfig]) -> list[calls.PortProbe]:
-    """Tests whether ports can be published.
+    """Asks the network process whether ports could be published on this node.
 
     Args:
         network: the link to the network process.
         ports: the ports, with their published numbers set.
+
+    Returns:
+        A result for each port, which says what already uses the port, and whether the node lacks its address.
 
     Raises:
         LinkLost, LinkRefused: the request failed.

@@ -1,4 +1,4 @@
-"""Keeps the published ports of the network process in line with the assigned services."""
+"""Keeps the published ports in the network process in sync with the services that are assigned to the node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ from orch_network import protocol
 
 
 class PortSync:
-    """The node's published ports. If they are ``forwarded``, each is open on all of the node's addresses."""
+    """Computes the ports that this node should publish, and sends the changes to the network process.
+
+    With `forwarded`, another process forwards connections from the host, as in rootless mode. Each port is then opened
+    on all of the node's addresses, whatever host address was requested.
+    """
 
     def __init__(self, link: PacketLink, requests: NetworkRequests, *, forwarded: bool) -> None:
         self._link = link
@@ -30,13 +34,17 @@ class PortSync:
         self._is_closed = False
 
     def close(self) -> list[str]:
-        """Closes all ports for good. Returns the IDs of the services to send again."""
+        """Marks all published ports as permanently closed, without sending anything yet.
+
+        Returns the IDs of the services that have ports. The caller must send them again for the ports to close.
+        """
         self._is_closed = True
         return list(self.sent.by_service)
 
     async def compare(self, present: JsonObject) -> None:
-        """Sends all ports again if they differ from the network process's digest."""
-        # They are set in one request, so a refused network must not keep all other ports closed.
+        """Sends all published ports again if their checksum differs from that in the network process's digest."""
+        # All ports are set in one request, so leave out those on networks that the network process lacks. Otherwise,
+        # one refused network would keep all other ports closed.
         ports = self.sent.effective(present.get("networks"))
         if protocol.checksum(ports.values()) != present.get("ports"):
             await self._set_ports(ports)
@@ -51,7 +59,7 @@ class PortSync:
                 await self._requests.send_about(port.network_id, protocol.OP_PORT_PATCH, port=protocol.to_json(port))
 
     async def send(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> None:
-        """Brings a service's ports up to date."""
+        """Sends the network process the requests that open, change or close a service's published ports."""
         for operation, fields in self.changes(service_id, assigned, local_node):
             if operation == protocol.OP_PORT_PATCH:
                 await self._requests.send_about(fields["port"]["network_id"], operation, **fields)
@@ -59,7 +67,11 @@ class PortSync:
                 await self._requests.send(operation, **fields)
 
     def has_moved(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> bool:
-        """Returns whether an assigned service has ports on an interface, and they differ from those that were sent."""
+        """Returns whether a service's ports must be sent again, because an interface's addresses may have changed.
+
+        That is the case if the service publishes a port on a named interface, and its ports now differ from those that
+        were sent.
+        """
         if not any(is_interface_name(port.host_ip) for port in assigned.services[service_id].ports):
             return False
         return self._desired(service_id, assigned, local_node) != self.sent.by_service.get(service_id, {})
@@ -67,20 +79,23 @@ class PortSync:
     def changes(
         self, service_id: str, assigned: AssignedObjects, local_node: LocalNode
     ) -> list[tuple[str, JsonObject]]:
-        """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
+        """Returns the (operation, fields) requests that bring a service's published ports up to date.
+
+        The ports are recorded as sent, so the caller must send the requests to the network process.
+        """
         desired = self._desired(service_id, assigned, local_node)
         sent = self.sent.by_service.get(service_id, {})
         closed = {port.published for key, port in sent.items() if key not in desired}
         requests = []
         if closed:
-            # A port that passes to another service is redirected first, so that it never closes.
+            # A port that moves to another service is pointed at that service first, so that it never closes.
             for other_id, other in assigned.services.items():
                 if other_id != service_id and any(port.published_port in closed for port in other.ports):
                     requests += self.sent.requests(other_id, self._desired(other_id, assigned, local_node))
         return requests + self.sent.requests(service_id, desired)
 
     def _desired(self, service_id: str, assigned: AssignedObjects, local_node: LocalNode) -> Ports:
-        """Returns a service's ports by key. Empty until its ingress network is assigned to this node."""
+        """Returns the ports to publish for a service, by key. Empty until its ingress network is assigned here."""
         service = assigned.services.get(service_id)
         if self._is_closed or service is None:
             return {}

@@ -33,7 +33,7 @@ _KEY: Final = struct.Struct(">8sH")
 _COMMON_MTUS: Final = (
     576, 1024, 1280, 1340, 1380, 1400, 1420, 1440, 1450, 1460, 1472, 1480, 1492, 1500, 4000, 8000, 9000,
 )  # fmt: skip
-#: Many interfaces accept this much more than their MTU.
+#: Many interfaces accept packets that exceed their MTU by this much, the size of a VLAN tag.
 _VLAN_TAG_BYTES: Final = 4
 #: The number of sizes to try between the largest common MTU that works and the next one.
 _STEPS: Final = 16
@@ -88,7 +88,11 @@ def _exchange(
     read: Callable[[bytes], int | None],
     tries: int,
 ) -> set[Packet]:
-    """Sends each packet up to ``tries`` times and returns those that got a reply."""
+    """Sends each packet up to ``tries`` times, and returns the packets that got a reply.
+
+    `write` builds the data and address for a packet and its index. `read` returns the index that a reply refers to, or
+    None for an unrelated reply.
+    """
     waiting = dict(enumerate(packets))
     answered: set[Packet] = set()
     replies = select.poll()  # select() refuses descriptors from 1024 on
@@ -157,14 +161,14 @@ def _checksum(data: bytes) -> int:
 
 
 def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
-    """Returns the path MTU for each address that replies.
+    """Measures the path MTU to hosts with pings of various sizes, and returns it for each host that replies.
 
     Args:
         addresses: the hosts to probe.
         largest_bytes: the local interface's MTU, including the IP header.
     """
     targets = list(addresses)
-    # The small packet tells a narrow path from a host that does not reply at all.
+    # The small packet distinguishes a path with a low MTU from a host that does not reply at all.
     first = ping([Packet(address, size) for address in targets for size in (SMALL_BYTES, largest_bytes)])
     found = {packet.address: SMALL_BYTES for packet in first}
     found |= {packet.address: packet.size_bytes for packet in first if packet.size_bytes == largest_bytes}
@@ -181,7 +185,10 @@ def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
 
 
 def _between(passing: int, bounds: Sequence[int]) -> range:
-    """Returns the sizes to try between a working size and the next bound; none if only the smallest size works."""
+    """Returns the packet sizes to probe between `passing`, which is known to work, and the next larger bound.
+
+    The range is empty if only the smallest probe has got through.
+    """
     if passing <= SMALL_BYTES:
         return range(0)
     above = min((size for size in bounds if size > passing), default=passing)
@@ -209,7 +216,7 @@ def echo(packets: Collection[Packet], port: int) -> set[Packet]:
 
 
 def streams(addresses: Collection[str], port: int) -> set[str]:
-    """Returns the addresses that accept ``STREAM_BYTES`` over TCP and reply with the correct checksum."""
+    """Tests TCP by sending ``STREAM_BYTES`` to a port, and returns the addresses that reply with the right checksum."""
     if not addresses:
         return set()
     with ThreadPoolExecutor(min(len(addresses), _MAX_CONCURRENT_STREAMS)) as threads:
@@ -227,7 +234,11 @@ def _stream(address: str, port: int) -> bool:
 
 
 def resolve(server: str, name: str) -> tuple[int, int] | None:
-    """Queries a server for A records. Returns the response code and record count, or None without a response."""
+    """Queries a DNS server for a name's A records.
+
+    Returns:
+        The response code and the number of answers, or None if the server does not respond.
+    """
     number = int.from_bytes(os.urandom(2), "big")
     question = dns.encode_name(name) + struct.pack(">HH", dns.TYPE_A, dns.CLASS_IN)
     query = struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + question  # recursion desired, one question

@@ -1,4 +1,4 @@
-"""Sends requests to the network process in an order that it accepts, and notes those that it refuses."""
+"""Sends requests to the network process in a valid order, and logs the requests that it refuses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ log = loggers.get("network")
 
 
 class NetworkRequests:
-    """Keeps a request about a network behind the scheduled one that creates the network.
+    """Sends requests to the network process, so that none overtakes the request that creates its network.
 
     Args:
         link: the connection to the network process.
@@ -29,7 +29,10 @@ class NetworkRequests:
         self._scheduled = 0
 
     def schedule(self, sending: Coroutine[None, None, JsonObject]) -> asyncio.Task[JsonObject]:
-        """Runs a coroutine that sends a request in its first step. The caller must await the task."""
+        """Starts a coroutine that sends a request as an asyncio task, which the caller must await.
+
+        The coroutine must send the request before it first suspends. `wait_for_scheduled` waits for that to happen.
+        """
         request = asyncio.get_running_loop().create_task(sending)
         self._scheduled += 1
         # Callbacks run in order, so this one follows the task's first step, which sends the request.
@@ -45,13 +48,19 @@ class NetworkRequests:
             await asyncio.sleep(0)
 
     async def send_about(self, concerned_id: str, operation: str, **fields: object) -> None:
-        """Sends a request that concerns a network after the one that creates it, and not if it has been withdrawn."""
+        """Sends a request that concerns the network `concerned_id`, after all scheduled requests have been sent.
+
+        One of those may create the network. The request is dropped if the network is no longer assigned to this node.
+        """
         await self.wait_for_scheduled()
         if self._is_assigned(concerned_id):
             await self.send(operation, **fields)
 
     async def send(self, operation: str, **fields: object) -> JsonObject:
-        """Sends a request. A refusal is logged and does not prevent later requests."""
+        """Sends a request to the network process, and returns the response.
+
+        A refusal is logged and returns an empty response, so that it does not prevent later requests.
+        """
         try:
             return await self._link.call_now(operation, fields)
         except LinkRefused as error:
@@ -59,6 +68,6 @@ class NetworkRequests:
             return {}
 
     def report_refusal(self, operation: str, error: LinkRefused) -> None:
-        """Logs a refusal and sets `was_refused`."""
+        """Logs that the network process has refused a request, and sets `was_refused`."""
         self.was_refused = True
         log.warning("network.refused", operation=operation, why=str(error))

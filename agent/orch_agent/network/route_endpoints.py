@@ -17,23 +17,26 @@ from orch_proto import dispatcher_pb2 as dispatcher
 
 @dataclass(frozen=True, slots=True)
 class RouteEndpoint:
-    """A task that may get new requests."""
+    """A task to which this node's proxy may send new requests for a route."""
 
     task_id: str
     spec_version: int
-    #: Whether its node does not answer this one.
+    #: Whether the task's node has stopped answering this node's pings.
     is_silent: bool = False
     network_id: str = ""
-    #: Its address on that network, which only the network's router can reach.
+    #: The task's address on that network, which only the network's router can reach.
     address: str = ""
-    #: The ports that routes lead to in its revision.
+    #: The container ports that the service's routes lead to in the task's revision.
     ports: frozenset[int] = frozenset()
 
 
 def route_endpoints(
     service: dispatcher.ServiceEndpoints, local_node: LocalNode, spanning: Collection[str]
 ) -> list[RouteEndpoint]:
-    """Returns the reachable tasks of a routed service. `spanning` holds the networks that extend to other nodes."""
+    """Returns the tasks of a service that accept requests from routes and are reachable from this node.
+
+    `spanning` has the IDs of the networks that extend to other nodes.
+    """
 
     @cache
     def ports(revision: int) -> frozenset[int]:
@@ -55,28 +58,38 @@ def route_endpoints(
 
 
 class RoutedTasks:
-    """The tasks of routed services that the network process can already reach, and HAProxy's addresses for them."""
+    """Tracks the tasks of services with routes, and gets addresses from the network process for HAProxy to reach them.
+
+    It lists only tasks that have already been sent to the network process. A "target" is a pair of a task ID and a port
+    for which HAProxy has such an address.
+    """
 
     def __init__(self, link: PacketLink) -> None:
         self._link = link
-        #: The only user that may connect to the addresses from `set_route_targets`.
+        #: The ID of HAProxy's Unix user, the only user that may connect to the addresses from `set_route_targets`.
         self.haproxy_user_id = 0
-        #: The data-path addresses of the nodes that have been silent for so long that requests to them end.
+        #: The data-path addresses of the nodes that have not answered pings for so long that open requests to them are
+        #: aborted.
         self.lost_nodes: frozenset[str] = frozenset()
-        #: By service ID.
+        #: The tasks that may get new requests, by service ID.
         self.endpoints: dict[str, list[RouteEndpoint]] = {}
-        #: The IDs of the services that have addresses, and of those whose change has not been passed on yet.
+        #: The IDs of the services that have targets, and of the services whose changes have not been passed to the
+        #: proxy yet.
         self.with_targets: set[str] = set()
         self.changed: set[str] = set()
         #: The addresses of each service's targets. A service is missing if its targets must be sent in full.
         self.addresses: dict[str, dict[tuple[str, int], str]] = {}
         #: The source addresses of each trusted network. Clear it to ask the network process again.
         self.sources: dict[str, list[str]] = {}
-        #: The IDs of those networks, until the addresses of all others have been released.
+        #: The IDs of the trusted networks while the source addresses of other networks are yet to be released, or else
+        #: None.
         self._sources_to_keep: list[str] | None = None
 
     def record(self, service_id: str, endpoints: list[RouteEndpoint] | None) -> None:
-        """Records a service's tasks, or None if this node serves no route to it."""
+        """Records a service's current tasks, and marks the service as changed for the proxy.
+
+        With None, the service is forgotten, because this node serves no route to it.
+        """
         if endpoints is not None:
             self.endpoints[service_id] = endpoints
         elif self.endpoints.pop(service_id, None) is None:
@@ -84,7 +97,10 @@ class RoutedTasks:
         self.changed.add(service_id)
 
     def check_targets(self) -> list[str]:
-        """Marks the services whose targets are in doubt as changed, and returns all that may have targets."""
+        """Returns the IDs of all services whose targets the network process must keep.
+
+        Also marks each service as changed whose targets must be sent in full, so that the proxy sets them again.
+        """
         self.changed |= self.endpoints.keys() - self.addresses.keys()
         return [*(self.endpoints.keys() | self.with_targets)]
 
@@ -95,14 +111,14 @@ class RoutedTasks:
     async def set_route_targets(
         self, service_id: str, targets: Collection[tuple[str, int]]
     ) -> dict[tuple[str, int], str]:
-        """Replaces the (task ID, port) pairs of a service that HAProxy's user can connect to.
+        """Sets the targets, as (task ID, port) pairs, of a service that HAProxy's user can connect to.
 
-        A target keeps its address while it is in the set, also after its task has left `route_endpoints`, and across
+        A target keeps its address while it is in the set, even after its task has left `route_endpoints`, and across
         restarts of the agent and the network process.
 
         Returns:
-            The address of each target, as ``IPV4:PORT`` or ``[IPV6]:PORT``. A new target is left out if its task is
-            not in `route_endpoints` with that port, or if this node could not create the task's network.
+            The address of each target, as ``IPV4:PORT`` or ``[IPV6]:PORT``. A new target is left out if its task is not
+            in `route_endpoints` with that port, or if this node could not create the task's network.
 
         Raises:
             LinkLost: the network process does not respond. `Confirmations.on_flushed` is called when it is back.
@@ -134,9 +150,10 @@ class RoutedTasks:
         return dict(known)
 
     async def reserve_sources(self, network_ids: Collection[str]) -> list[str]:
-        """Returns the addresses from which the tasks of these networks connect, also before the node has a network.
+        """Reserves and returns the source addresses from which the tasks of these networks connect to HAProxy.
 
-        No other network gets one of them before `release_sources`.
+        This works even before a network exists on the node. No other network gets one of the addresses until
+        `release_sources` has released it.
 
         Raises:
             LinkLost: the network process does not respond.
@@ -150,19 +167,28 @@ class RoutedTasks:
         return [address for addresses in self.sources.values() for address in addresses]
 
     async def release_sources(self) -> None:
-        """Gives up the addresses that the latest `reserve_sources` has not returned. Raises `LinkLost`."""
+        """Releases the reserved source addresses, except those that the latest `reserve_sources` returned.
+
+        Raises:
+            LinkLost: the network process does not respond.
+        """
         if self._sources_to_keep is not None:
             with suppress(LinkRefused):
                 await self._link.call(protocol.OP_SOURCES_KEEP, {"ids": self._sources_to_keep})
             self._sources_to_keep = None
 
     def _locate(self, service_id: str, targets: list[tuple[str, int]]) -> list[protocol.RouteTarget]:
-        """Adds the network and the address of its task to each target that a route leads to."""
+        """Converts (task ID, port) pairs into targets for the network process, with each task's network and address.
+
+        A pair that none of the service's routes leads to gets no network or address.
+        """
         task_ids = {task_id for task_id, _ in targets}
         located = {}
         for task in self.route_endpoints(service_id):
             if task.task_id in task_ids:
-                for port in task.ports:  # a compromised HAProxy may claim to have servers on others
+                # Only the ports of routes are allowed, because a compromised HAProxy may claim to have servers on other
+                # ports.
+                for port in task.ports:
                     located[task.task_id, port] = protocol.RouteTarget(
                         task.task_id, port, task.network_id, task.address
                     )

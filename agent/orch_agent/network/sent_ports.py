@@ -14,25 +14,32 @@ Ports = dict[PortKey, protocol.PublishedPort]
 
 
 def key_fields(key: PortKey) -> JsonObject:
-    """Returns the fields that identify a port in a request."""
+    """Returns the JSON fields that identify a published port in a request to the network process."""
     host_ip, protocol_name, published = key
     return {"host_ip": host_ip, "protocol": protocol_name, "published": published}
 
 
 class SentPorts:
-    """The published ports of all services. If they are ``forwarded``, each is open on all of the node's addresses."""
+    """Remembers the published ports that were sent to the network process, and computes the requests for changes.
+
+    With `forwarded`, another process forwards connections from the host, as in rootless mode. Each port is then opened
+    on all of the node's addresses, whatever host address was requested.
+    """
 
     def __init__(self, *, forwarded: bool) -> None:
         self._forwarded = forwarded
-        #: With the host addresses that were originally requested.
+        #: The ports of each service, with the host addresses that were originally requested.
         self.by_service: dict[str, Ports] = {}
 
     def requested(self) -> list[protocol.PublishedPort]:
-        """Returns all ports as they were requested."""
+        """Returns the published ports of all services, with the host addresses that were originally requested."""
         return [port for ports in self.by_service.values() for port in ports.values()]
 
     def effective(self, network_ids: Container[str] | None = None) -> Ports:
-        """Returns the ports as the network process has them, on all networks or on the given ones."""
+        """Returns the published ports by key as the network process has them, optionally only those on some networks.
+
+        They differ from the requested ports only if they are forwarded, in which case they have no host address.
+        """
         ports = (port for port in self.requested() if network_ids is None or port.network_id in network_ids)
         return {port.key: port for port in map(self._effective, ports)}
 
@@ -40,7 +47,10 @@ class SentPorts:
         return replace(port, host_ip="") if self._forwarded else port
 
     def requests(self, service_id: str, desired: Ports) -> list[tuple[str, JsonObject]]:
-        """Returns the requests that bring a service's ports up to date, and records the ports as sent."""
+        """Returns the (operation, fields) requests that change a service's published ports to `desired`.
+
+        The ports are recorded as sent, so the caller must send the requests to the network process.
+        """
         sent = self.by_service.pop(service_id, {})
         # Several host addresses may map to a single forwarded port.
         remaining = {self._effective(port).key for port in desired.values()}

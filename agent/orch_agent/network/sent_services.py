@@ -1,9 +1,10 @@
-"""Remembers what the network process has of each service, and turns changes into small patches. Performs no I/O.
+"""Remembers the services that were sent to the network process, and turns their changes into small patches.
 
-A service can have thousands of tasks, and during a deploy they change one by one. So a patch holds only changed tasks.
+A service can have thousands of tasks, and during a deploy they change one by one, so a patch contains only the changed
+tasks. A "row" is one task's endpoint on one network. This module performs no I/O.
 
-Every patch gives its service a new version and names the one that it applies to. A service whose version in the
-network process is not the expected one is sent again in full.
+Every patch gives its service a new version number, and names the version that it applies to. If the network process has
+a different version of a service than expected, the service is sent again in full.
 """
 
 from __future__ import annotations
@@ -26,12 +27,15 @@ from orch_proto import dispatcher_pb2 as dispatcher
 
 #: The most tasks in one request. Neither process handles anything else during a request, including DNS queries.
 TASKS_PER_PATCH: Final = 100
-#: Changed tasks by network ID and task ID, as in `AssignmentDelta.endpoints`.
+#: The changed rows by (network ID, task ID), as in `AssignmentDelta.endpoints`. None stands for a removed task.
 Rows = dict[tuple[str, str], EndpointRow | None]
 
 
 class _View(NamedTuple):
-    """Everything besides a task's row that decides what is sent for the task."""
+    """The properties of a network and of this node that affect what is sent for each task on the network.
+
+    If they change, the service's tasks on that network are all sent again.
+    """
 
     spans: bool
     is_direct: bool
@@ -41,30 +45,30 @@ class _View(NamedTuple):
 
 class _SentTask(NamedTuple):
     row_hash: int
-    #: The data-path address of its node.
+    #: The data-path address of the task's node.
     node: str
 
 
 @dataclass(slots=True)
 class _Sent:
-    """A service on one network."""
+    """What was last sent to the network process about one service on one network."""
 
-    #: 0 if it is not known what the network process has.
+    #: The version of the service that the network process has, or 0 if that is unknown.
     version: int = 0
     #: The service without its tasks.
     settings: protocol.Service | None = None
     view: _View | None = None
-    #: By task ID.
+    #: The tasks that were sent, by task ID.
     tasks: dict[str, _SentTask] = field(default_factory=dict)
 
 
 class SentServices:
-    """The services that were sent to the network process."""
+    """Remembers what the network process has of each service, so that only the differences need to be sent."""
 
     def __init__(self) -> None:
-        #: By service ID and network ID.
+        #: What was sent, by service ID and network ID.
         self._sent: dict[str, dict[str, _Sent]] = {}
-        #: By service ID, a hash of everything that its requests were derived from.
+        #: By service ID, a hash of all inputs from which the service's requests were derived.
         self._sources: dict[str, int] = {}
         # A random start keeps these versions apart from those of the agent's previous run.
         self._versions = itertools.count(1 + secrets.randbits(62))
@@ -72,15 +76,15 @@ class SentServices:
         self.nodes: Counter[str] = Counter()
 
     def ids(self) -> set[str]:
-        """Returns the IDs of all services."""
+        """Returns the IDs of all services that are recorded here."""
         return self._sent.keys() | self._sources.keys()
 
     def networks(self, service_id: str) -> set[str]:
-        """Returns the networks on which a service was last configured. It may have left some since."""
+        """Returns the IDs of the networks on which a service was last sent. It may have left some of them since."""
         return set(self._sent.get(service_id, ()))
 
     def on_nodes(self, addresses: Collection[str]) -> list[str]:
-        """Returns the IDs of the services that have tasks on any of these nodes."""
+        """Returns the IDs of the services that have tasks on any of the nodes with these data-path addresses."""
         return [
             service_id
             for service_id, networks in self._sent.items()
@@ -98,13 +102,19 @@ class SentServices:
             self._sources.pop(service_id, None)
 
     def doubt(self, service_id: str, network_id: str = "") -> None:
-        """Makes a service count as changed. On the given network, it will be sent in full."""
+        """Invalidates the cached state of a service, so that the next `has_changed` returns True.
+
+        If `network_id` is given, the service's next patch on that network also contains all its tasks.
+        """
         self._sources.pop(service_id, None)
         if (sent := self._sent.get(service_id, {}).get(network_id)) is not None:
             sent.version = 0
 
     def compare(self, network_id: str, versions: Mapping[str, int]) -> None:
-        """Takes the versions that the network process has on a network, and doubts the services that differ."""
+        """Invalidates each service whose version on a network differs from the version in the network process.
+
+        `versions` has the network process's versions by service ID. The invalidated services are sent again in full.
+        """
         for service_id, networks in self._sent.items():
             sent = networks.get(network_id)
             if sent is None:
@@ -113,7 +123,7 @@ class SentServices:
                 self.doubt(service_id, network_id)
 
     def has_changed(self, service: dispatcher.ServiceEndpoints, assigned: AssignedObjects, node: LocalNode) -> bool:
-        """Returns whether anything that concerns a service has changed since the last call."""
+        """Returns whether a service, or a network or node setting that affects it, has changed since the last call."""
         views = [_view(assigned, on.network_id, node) for on in service.networks]
         source = hash((service.SerializeToString(), node, assigned.ingress is None, *views))
         before = self._sources.get(service.service_id)
@@ -128,9 +138,10 @@ class SentServices:
         assigned: AssignedObjects,
         node: LocalNode,
     ) -> Iterator[JsonObject]:
-        """Yields the requests that update a service on a network, and records them as sent.
+        """Yields the patch requests that update a service on one network, and records them as sent.
 
-        ``rows`` are the only ones that have changed, or None if any may have.
+        ``rows`` has the only tasks that have changed, or is None if any task may have. Each patch has at most
+        `TASKS_PER_PATCH` tasks.
         """
         network_id = attachment.network_id
         sent = self._sent.setdefault(service.service_id, {}).setdefault(network_id, _Sent())
@@ -149,7 +160,7 @@ class SentServices:
             return
         sent.settings = settings
         sent.view = view
-        sent.version = 0  # until the last request, because the caller may give up before it
+        sent.version = 0  # The version stays unknown until the last request, because the caller may stop before that.
         if view is None:
             return  # the service has arrived before its network
 
@@ -160,9 +171,11 @@ class SentServices:
             patch = service_on_network(service, attachment, part, node, spans=view.spans, is_direct=view.is_direct)
             patch = replace(patch, version=next(self._versions))
             request = {"network_id": network_id, "service": protocol.to_json(patch), "base": base}
-            # A row may add nothing to the patch, as for an unreachable task. Its old entries must still go.
+            # A row may add nothing to the patch, as for an unreachable task. The task's old entries must still be
+            # removed.
             replaced = [row.endpoint.task_id for row in part]
-            # Other tasks are removed last, so that a service which is sent in several requests never lacks any.
+            # Other tasks are removed by the last request, so that a service which is sent in several requests is never
+            # missing tasks in between.
             is_last = part is parts[-1]
             if not is_last:
                 request["removed"] = replaced
@@ -177,7 +190,10 @@ class SentServices:
             yield request
 
     def _record(self, sent: _Sent, rows: Mapping[str, EndpointRow | None], silent: frozenset[str]) -> list[str]:
-        """Records rows by task ID, and returns the IDs of those that differ from before."""
+        """Records a service's task rows as sent, and returns the IDs of the tasks that were added, changed or removed.
+
+        `rows` is keyed by task ID, with None for a removed task. The task counts in `nodes` are updated too.
+        """
         changed = []
         for task_id, row in rows.items():
             old = sent.tasks.get(task_id)
@@ -201,14 +217,17 @@ class SentServices:
 
 
 def _split(rows: list[EndpointRow]) -> list[list[EndpointRow]]:
-    """Returns the rows for each request. Without rows, one request still carries the settings and the removals."""
+    """Splits task rows into chunks of `TASKS_PER_PATCH`, one for each patch request.
+
+    Without rows, there is one empty chunk, because a request must still carry the settings and the removals.
+    """
     if not rows:
         return [[]]
     return [rows[start : start + TASKS_PER_PATCH] for start in range(0, len(rows), TASKS_PER_PATCH)]
 
 
 def _view(assigned: AssignedObjects, network_id: str, node: LocalNode) -> _View | None:
-    """Returns how this node sees a network, or None if it is not assigned."""
+    """Returns the `_View` of a network from this node, or None if the network is not assigned to the node."""
     network = assigned.networks.get(network_id)
     if network is None:
         return None

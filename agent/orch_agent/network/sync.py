@@ -71,7 +71,7 @@ class NetworkSync:
         self._assigned_objects = AssignedObjects()
         self._has_assignments = False
         self._all_dirty = False
-        #: For each changed service, its changed rows, or None if anything may have changed.
+        #: The services that must be sent, each with its changed task rows, or None if anything may have changed.
         self._dirty_services: dict[str, Rows | None] = {}
         self._dirty_peers: set[str] = set()
         self._services = SentServices()
@@ -86,10 +86,10 @@ class NetworkSync:
         self.confirmations = Confirmations(self.routes)
 
     async def connected(self) -> None:
-        """Sends the full state after a connection is established, provided that assignments have arrived.
+        """Sends the full state to the network process after connecting to it, provided that assignments have arrived.
 
-        A restarted network process keeps its last desired state. An agent that has not heard from the leader yet must
-        not remove anything that tasks are using.
+        A restarted network process keeps its last desired state. An agent that has no assignments from the leader yet
+        must not remove anything that tasks are using.
 
         Raises:
             LinkLost: the link broke again. This method is called again after the next connection.
@@ -105,14 +105,18 @@ class NetworkSync:
             self.confirmations.flushed()
 
     async def set_forwarding(self, mode: protocol.ForwardingMode) -> None:
-        """Tells the network process whose packets the host forwards. Raises `LinkLost`."""
+        """Sets the network process's IP forwarding mode, which decides whose packets the host forwards.
+
+        Raises:
+            LinkLost: the network process does not respond.
+        """
         await self._requests.send(protocol.OP_FORWARDING_SET, mode=mode.value)
 
     async def _send_full_state(self) -> None:
         self._all_dirty = self._requests.was_refused = False
         assigned = self._assigned_objects
         await self._requests.send(protocol.OP_SUBNETS_SET, subnets=assigned.cluster_subnets)
-        # Assignments can change during each request, so every step looks at the latest ones.
+        # Assignments can change during each request, so every step reads the latest assignments.
         for network_id in list(assigned.networks):
             if (network := self._desired_network(network_id)) is not None:
                 await self._requests.send_about(network_id, protocol.OP_NETWORK_SET, network=protocol.to_json(network))
@@ -129,7 +133,8 @@ class NetworkSync:
     async def _compare_peers(self, present: JsonObject) -> None:
         peers = self._desired_peers(self._assigned_objects.peers)
         if not present.get("peers"):
-            self._dirty_peers = set(peers)  # there are none to remove, so they can be sent in several requests
+            # The network process has no peers to remove, so the peers can be sent in several requests.
+            self._dirty_peers = set(peers)
             return
         self._dirty_peers = set()
         if protocol.checksum(peers.items()) != present["peers"]:
@@ -146,8 +151,11 @@ class NetworkSync:
         await self._send_services()
 
     async def _remove_unused(self, present: JsonObject, assigned: AssignedObjects) -> None:
-        """Removes the tasks and networks of a digest that nothing needs any more."""
-        # The leader may have reassigned the address of a finished task.
+        """Detaches the tasks and removes the networks that the network process still has but nothing needs any more.
+
+        `present` is the network process's digest of its state.
+        """
+        # Finished tasks are detached, because the leader may have reassigned their addresses.
         not_ended = {
             task_id for task_id, task in assigned.tasks.items() if task.status.state < types.TASK_STATE_COMPLETE
         }
@@ -156,13 +164,13 @@ class NetworkSync:
         alive.update(each for each in present.get("networks", ()) if step_containers.is_in_use(each))
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
             await self._requests.send(protocol.OP_DETACH, task_id=task_id)
-        alive.update(self._alive())  # more may have started during those requests
+        alive.update(self._alive())  # More tasks may have started during those requests.
         for network_id in set(present.get("networks", ())) - alive:
             if network_id not in self._assigned_objects.networks:
                 await self._requests.send(protocol.OP_NETWORK_REMOVE, id=network_id)
 
     def _desired_peers(self, addresses: Iterable[str]) -> dict[str, str]:
-        """Returns the keys of those of the addresses that are peers."""
+        """Returns the public WireGuard key in hex, by address, for the given addresses that are assigned peers."""
         peers = self._assigned_objects.peers
         node = self._local_node
         return {each: peers[each].hex() for each in addresses if each in peers and is_peer_address(each, node)}
@@ -179,8 +187,9 @@ class NetworkSync:
         await self._send_peers(dict(islice(keys.items(), _PEERS_PER_REQUEST)), removed=gone)
 
     async def _send_services(self) -> None:
-        # Keys arrive before the routes that need them. Only if there are many do the rest follow, because a meshed
-        # service would add the entries of all of them in one request.
+        # Peers' keys are sent before the network routes that need them. If there are many, the rest follow after the
+        # services, because a meshed service (one that reaches all peers) would add the kernel entries for all of them
+        # in one request.
         if self._dirty_peers:
             await self._send_some_peers()
         for service_id in list(self._dirty_services):
@@ -188,7 +197,7 @@ class NetworkSync:
             assigned = self._assigned_objects
             service = assigned.services.get(service_id)
             if service is None or rows is not None:
-                # It has certainly changed, so its tasks need not be hashed.
+                # The service has certainly changed, so its tasks need not be hashed.
                 self._services.doubt(service_id)
             elif not self._services.has_changed(service, assigned, self._local_node):
                 continue
@@ -197,7 +206,7 @@ class NetworkSync:
             except LinkLost:
                 self._services.doubt(service_id)
                 raise
-            await asyncio.sleep(0)  # there may have been no request
+            await asyncio.sleep(0)  # Yield to the event loop, in case this service needed no request.
         while self._dirty_peers:
             await self._send_some_peers()
 
@@ -221,7 +230,11 @@ class NetworkSync:
     async def _send_patches(
         self, service: dispatcher.ServiceEndpoints, attachment: dispatcher.ServiceOnNetwork, rows: Rows | None
     ) -> bool:
-        """Updates a service on a network. Returns False if the network process had another version."""
+        """Sends the patches that update a service on one network.
+
+        Returns:
+            False if the network process had an unexpected version of the service, which must then be sent in full.
+        """
         await self._requests.wait_for_scheduled()
         try:
             patches = self._services.patches(service, attachment, rows, self._assigned_objects, self._local_node)
@@ -240,9 +253,10 @@ class NetworkSync:
         return None
 
     async def attach(self, operation: str, task: protocol.Task) -> str:
-        """Sends ``attach`` or ``reattach``, and returns the path of the task's namespace.
+        """Connects a task to its networks with ``attach`` or ``reattach``, and returns its network namespace's path.
 
-        A network that is missing was refused earlier. It is sent again, so that the task runs or learns the reason.
+        If the network process lacks one of the networks, it has refused that network earlier. The network is then sent
+        again, so that the task either runs or fails with the real reason.
 
         Raises:
             LinkRefused: the task or one of its networks was refused.
@@ -258,7 +272,7 @@ class NetworkSync:
         for address in task.networks:
             if (network := self._desired_network(address.network_id)) is not None:
                 await call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)})
-                self._resend_everything()  # its services and ports were refused too
+                self._resend_everything()  # The network's services and ports were refused too.
         return protocol.read_attached(await call(operation, fields))
 
     def peers(self) -> list[str]:
@@ -277,7 +291,7 @@ class NetworkSync:
         self._mark_dirty(self._services.on_nodes(changed))
 
     def set_lost_peers(self, lost: frozenset[str]) -> None:
-        """Updates the set of lost nodes, and tells the proxy about the affected services."""
+        """Updates the set of lost nodes, and notifies the proxy so that it aborts its open requests to their tasks."""
         affected = self._services.on_nodes(lost ^ self.routes.lost_nodes)
         self.routes.lost_nodes = lost
         self.routes.changed |= self.routes.endpoints.keys() & affected
@@ -290,7 +304,10 @@ class NetworkSync:
     def apply(
         self, assigned: AssignedObjects, delta: AssignmentDelta, *, confirm: str = ""
     ) -> list[asyncio.Task[JsonObject]]:
-        """Applies changed assignments. Network requests are scheduled immediately, ahead of any task's attachment.
+        """Takes changed assignments, and schedules their delivery to the network process.
+
+        Requests for networks are scheduled immediately, ahead of any task's attachment. `run` sends the changed
+        services and ports.
 
         Args:
             assigned: all assigned objects.
@@ -323,7 +340,7 @@ class NetworkSync:
         self._dirty_services.update(dict.fromkeys(delta.services))
         for service_id, rows in delta.endpoints.items():
             pending = self._dirty_services.setdefault(service_id, {})
-            if pending is not None:  # otherwise all of its rows are compared anyway
+            if pending is not None:  # None means that all of the service's rows will be compared anyway.
                 pending.update(rows)
         self._dirty_peers |= delta.peers
         if delta.ingress_changed:
@@ -333,7 +350,7 @@ class NetworkSync:
         return requests
 
     def _start_removals(self, assigned: AssignedObjects, delta: AssignmentDelta) -> list[asyncio.Task[JsonObject]]:
-        """Schedules the removal of services and networks, each after its ports."""
+        """Schedules the requests that remove unassigned services and networks, each after its published ports."""
         requests: list[asyncio.Task[JsonObject]] = []
         for service_id, old in delta.services_removed.items():
             self._dirty_services.pop(service_id, None)
@@ -367,17 +384,18 @@ class NetworkSync:
         return requests
 
     async def run(self) -> None:
-        """Sends changed services and ports until cancelled."""
+        """Sends changed services and ports to the network process and the proxy, until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._send_changes())
             group.create_task(self.confirmations.run())
 
     async def _send_changes(self) -> None:
-        """Sends changes to the network process, and then passes them on to `confirmations`."""
+        """Sends pending changes to the network process in a loop, and reports each batch to `confirmations`."""
         while True:
             await self._wake.wait()
             self._wake.clear()
-            confirm = self._to_confirm  # a set that arrives while this one is sent waits for the next round
+            # An assignment set that arrives while this one is being sent is confirmed in the next iteration.
+            confirm = self._to_confirm
             self._to_confirm = ""
             try:
                 async with self._send_lock:
@@ -397,9 +415,12 @@ class NetworkSync:
     def _record_routes(
         self, service_id: str, service: dispatcher.ServiceEndpoints | None, *, is_whole: bool = True
     ) -> None:
-        """Records a service as it was sent to the network process, or None if it was removed."""
+        """Updates the proxy's list of a service's tasks in `routes`, after the service was sent to the network process.
+
+        `service` is None if it was removed. With `is_whole`, the service's cached target addresses are dropped too.
+        """
         if is_whole:
-            self.routes.addresses.pop(service_id, None)  # its network may have been created again
+            self.routes.addresses.pop(service_id, None)  # The service's network may have been recreated.
         serves_routes = self._assigned_objects.ingress is not None
         if serves_routes and service is not None and service.routes:
             spanning = spanning_networks(service, self._assigned_objects.networks, self._local_node)
@@ -408,10 +429,10 @@ class NetworkSync:
             self.routes.record(service_id, None)
 
     async def reconcile(self) -> None:
-        """Compares the complete state periodically, until cancelled.
+        """Periodically compares the full desired state with the network process, and resends what differs.
 
-        The network process only compares the kernel with its own copy of the desired state. This repairs that copy,
-        and retries requests that were refused.
+        The network process itself only compares the kernel with its own copy of the desired state. This loop repairs
+        that copy, and retries requests that were refused. It runs until cancelled.
         """
         while True:
             await asyncio.sleep(limits.RECONCILE_EVERY_S)
@@ -422,7 +443,10 @@ class NetworkSync:
         self._wake.set()
 
     async def _settle_flows(self) -> None:
-        """Waits until no flow uses a removed backend. The network process waits for their final replies."""
+        """Waits until no UDP flow (conntrack entry) leads to a task that was removed from load balancing.
+
+        The network process waits for the flows' final replies before it moves them.
+        """
         while True:
             response = await self._requests.send(protocol.OP_FLOWS_SETTLE)
             if response.get("settled", True):  # a refused request has an empty response
@@ -459,7 +483,10 @@ class NetworkSync:
         return self._requests.schedule(self._send_if_connected(operation, fields))
 
     async def _send_if_connected(self, operation: str, fields: JsonObject) -> JsonObject:
-        """Sends a request only if connected. A queued request would undo the newer state sent on reconnecting."""
+        """Sends a request if the network process is connected, and otherwise drops it and schedules a full sync.
+
+        A request that waited for the connection would undo the newer state that is sent on reconnecting.
+        """
         if not self._link.connected:
             self._resend_everything()
             return {}

@@ -1,1 +1,1 @@
-"""Metrics, container statistics, container logs and disk usage."""
+"""Prometheus metrics, container statistics, the usage history and disk usage."""

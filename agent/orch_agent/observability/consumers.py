@@ -1,4 +1,7 @@
-"""Finds what fills a disk or the memory. Unlike ``system df``, it runs unasked, so it examines only so many files."""
+"""Finds what is using a node's disk space, inodes or memory, to explain disk pressure or memory pressure.
+
+Unlike ``system df``, this runs automatically, so it examines only a limited number of files.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,13 @@ from orch_proto.objects_pb2 import Consumer
 from orch_proto.types_pb2 import Capacity
 
 _BLOCK_BYTES: Final = 512  # The unit of st_blocks; see stat(2).
-#: The kinds of consumers by their directories, besides the volumes. All others count as "state".
+#: The kind of consumer for each subdirectory of the state directory, apart from volumes. All others count as "state".
 _KINDS: Final = {"images": "images", "uploads": "images", "snapshots": "layers", "logs": "logs"}
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerFinder:
-    """Measures the consumers on this node."""
+    """Measures how much of a node's disk or memory its services, volumes, images, logs and other consumers use."""
 
     state_dir: Path
     images: ImageStore
@@ -41,7 +44,7 @@ class ConsumerFinder:
     controllers: Mapping[str, TaskController]
 
     async def find(self, capacity: Capacity) -> list[Consumer]:
-        """Returns what uses a resource, in no order."""
+        """Returns what uses the memory or file system that `capacity` describes, with amounts, in no order."""
         if capacity.resource == "memory":
             return _with_rest(await self._services(), capacity, "processes")
         stop = threading.Event()
@@ -60,12 +63,17 @@ class ConsumerFinder:
 
 
 def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop: threading.Event) -> list[Consumer]:
-    """Returns what uses the space or the inodes of one file system. Blocks until it is done or `stop` is set."""
+    """Measures what uses the space or the inodes of one file system, such as images, logs and each volume.
+
+    The number of files that it examines is limited, so some amounts may be marked as partial. Blocks until it is done
+    or `stop` is set.
+    """
     device = Path(capacity.path).stat().st_dev
     trees = dict(_trees(state_dir, device))
     amounts: dict[Path, int] = {}
     unfinished = list(trees)
-    # Each tree gets an equal share of the work. Most are small, so the second round has much more for the others.
+    # Each tree gets an equal share of the files that may be examined. Most trees are small, so the second pass has a
+    # much larger share for each of the rest.
     for entries in (defaults.PRESSURE_FILES // 5, defaults.PRESSURE_FILES * 4 // 5):
         waiting, unfinished = unfinished, []
         for path in waiting:
@@ -91,10 +99,10 @@ def disk_consumers(state_dir: Path, images: ImageStore, capacity: Capacity, stop
 
 
 def _trees(state_dir: Path, device: int) -> Iterator[tuple[Path, tuple[str, str]]]:
-    """Yields the directories on a device, each with the kind and the name of its consumer."""
+    """Yields orch's directories that are on a device, each with the (kind, name) of the consumer that it counts as."""
     volumes = state_dir / "volumes"
     for path in (*state_dir.iterdir(), *volumes.glob("*")):
-        with suppress(OSError):  # removed meanwhile
+        with suppress(OSError):  # The directory may have been removed in the meantime.
             if path.parent == volumes and (path / "_data").is_symlink() and (volumes / POOL).stat().st_dev == device:
                 yield path / "_data", ("state", "") if path.name.startswith(".") else ("volume", path.name)
                 continue
@@ -107,13 +115,16 @@ def _trees(state_dir: Path, device: int) -> Iterator[tuple[Path, tuple[str, str]
 
 
 def _measure(path: Path, capacity: Capacity, entries: int, stop: threading.Event) -> tuple[int, bool]:
-    """Returns what the first entries of a tree use, and whether they were all."""
+    """Returns the bytes or inodes that a directory tree uses, and whether the whole tree was measured.
+
+    At most `entries` files and directories are examined.
+    """
     counts_inodes = capacity.resource == "inodes"
     total = 0.0
     is_complete = False
     try:
-        device = path.stat().st_dev  # each subvolume has its own
-    except OSError:  # removed meanwhile
+        device = path.stat().st_dev  # Each btrfs subvolume has its own device number.
+    except OSError:  # The directory has been removed in the meantime.
         return 0, True
     with suppress(TooDeepError), closing(walk(os.path.realpath(path), device=device)) as statuses:
         for status in islice(statuses, entries):
@@ -127,7 +138,10 @@ def _measure(path: Path, capacity: Capacity, entries: int, stop: threading.Event
 
 
 def _split_off_cache(store: Consumer, images: ImageStore) -> Consumer:
-    """Takes the build cache out of the image store's amount. The recorded sizes make up for an unfinished walk."""
+    """Subtracts the build cache from the image store's measured amount, and returns it as a separate consumer.
+
+    If the store was only partly measured, its amount is raised to the recorded size of its images' layers.
+    """
     cache_bytes = BuildCache(images).usage().size_bytes
     store.amount = max(store.amount - cache_bytes, 0)
     if store.is_partial:

@@ -11,7 +11,10 @@ from orch_proto.dispatcher_pb2 import CpuReport
 
 
 class CpuMeter:
-    """Reports the usage between two heartbeats. A task's first reading gives no figure, so its start does not count."""
+    """Computes the average CPU usage of tasks between two heartbeats, for autoscaling.
+
+    A task's first reading only sets its baseline, so the load of its start-up is not counted.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -19,11 +22,12 @@ class CpuMeter:
         self._usage_ns: dict[str, int] = {}
 
     async def report(self, task_ids: Sequence[str]) -> CpuReport | None:
-        """Returns the cores that these tasks have used since the last call. None if there is nothing to report."""
+        """Returns the average number of cores that each task has used since the last call, or None without figures."""
         try:
             containers = await self._runtime.stats(list(task_ids)) if task_ids else []
         except (LinkLost, LinkRefused):
-            return None  # a container has just been removed, or `NodeHealth` reports the problem
+            # Either a container has just been removed, or the supervisor has a problem that `NodeHealth` reports.
+            return None
         before = self._usage_ns
         since_ns = self._read_at_ns
         self._usage_ns = {item.id: item.cpu_usage_ns for item in containers}

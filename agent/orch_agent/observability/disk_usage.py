@@ -18,7 +18,7 @@ _BLOCK_BYTES = 512  # The unit of st_blocks on every file system; see stat(2).
 
 
 class DiskMeter:
-    """Measures the node's stores for ``system df``."""
+    """Measures the node's disk usage for ``system df``."""
 
     def __init__(
         self, state_dir: Path, images: ImageStore, snapshots: Snapshots, volumes: VolumeStore, in_use: InUse
@@ -30,7 +30,10 @@ class DiskMeter:
         self._in_use = in_use
 
     def measure(self, call: calls.DiskUsageCall) -> calls.DiskUsageResult:
-        """Returns the requested categories. Blocks."""
+        """Returns the node's disk usage in all categories, or only for containers if the call asks for that.
+
+        Blocks while it walks the directories.
+        """
         if call.only_containers:
             return calls.DiskUsageResult(usages=[container_usage(self._snapshots, self._in_use.containers())])
         usages = disk_usage(
@@ -98,7 +101,10 @@ def disk_usage(
 
 
 def container_usage(snapshots: Snapshots, running: Collection[str]) -> calls.DiskUsage:
-    """Measures the writable layers. Blocks while it walks them."""
+    """Returns the disk usage of the containers' writable layers. Those not in `running` count as reclaimable.
+
+    Blocks while it walks the layers.
+    """
     sizes = {directory.name: files.tree_bytes(directory) for directory in snapshots.directories()}
     return _summarise("Containers", sizes, running)
 

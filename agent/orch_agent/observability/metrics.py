@@ -42,7 +42,7 @@ _LABELS = (
 
 @dataclass(frozen=True, slots=True)
 class ContainerSeries:
-    """Maps a runtime counter to a cAdvisor series."""
+    """Describes how a field of the runtime's container statistics is exported as a cAdvisor metric."""
 
     name: str
     field: str
@@ -93,7 +93,7 @@ _NETWORK_SERIES = (
 
 @dataclass(slots=True)
 class SessionStatus:
-    """The current status of the session, for metrics and the local API."""
+    """The current status of the agent's session with the leader, for metrics and the local API."""
 
     connected: bool = False
     sessions: int = 0
@@ -102,7 +102,9 @@ class SessionStatus:
 
 
 class NodeCollector(Collector):
-    """Collects metrics during a scrape. Runs in the HTTP thread and submits asynchronous work to the event loop.
+    """The Prometheus collector for a node's agent, container, route and network metrics.
+
+    It runs in the HTTP server's thread during a scrape, and submits asynchronous work to the agent's event loop.
 
     Args:
         loop: the agent's event loop.
@@ -137,7 +139,7 @@ class NodeCollector(Collector):
         self._routes = routes
 
     def collect(self) -> Iterator[Metric]:
-        """Yields the current value of every series."""
+        """Yields all of the node's metrics for a scrape, leaving out those whose source does not answer in time."""
         yield _info("orch_build_info", "Version of orch", {"version": VERSION})
         yield _gauge("machine_cpu_cores", "Number of CPU cores on the node", len(os.sched_getaffinity(0)))
         memory_bytes = memory_total_bytes(Path("/proc/meminfo").read_text(encoding="ascii"))

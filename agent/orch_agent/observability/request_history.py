@@ -1,6 +1,6 @@
-"""The requests that this node has received for each service, wherever its tasks run.
+"""The history of the requests that this node's proxy has received for each service, wherever its tasks run.
 
-All figures are counts, so those of several steps and of several nodes add up.
+All figures are counts, so they can be added up across time steps and across nodes.
 """
 
 from __future__ import annotations
@@ -14,14 +14,19 @@ from orch_proto.node_pb2 import UsageCall, UsageResult, UsageSeries
 
 
 class RequestHistory:
-    """Records counts and answers a `UsageCall` for requests. It is not thread-safe."""
+    """Keeps a time series of request counts for each service, and answers queries about it. Not thread-safe."""
 
     def __init__(self) -> None:
-        #: By service ID. The service with the latest request comes last.
+        #: The fine and coarse time series of each service, by service ID. The service with the latest request comes
+        #: last.
         self._tiers: dict[str, list[Tier]] = {}
 
     def record(self, at_unix_ms: int, services: Mapping[str, Sequence[int]]) -> None:
-        """Adds the fine step that starts at a time. It has a value of each of `request_columns` for each service."""
+        """Adds each service's request counts for the sampling step that starts at `at_unix_ms`, and expires old data.
+
+        `services` has a value for each of the `request_columns` by service ID: the requests, the errors, and the
+        responses in each time bucket.
+        """
         for service_id, counts in services.items():
             if not any(counts):
                 continue
@@ -40,7 +45,7 @@ class RequestHistory:
             del self._tiers[service_id]
 
     def answer(self, call: UsageCall) -> UsageResult:
-        """Returns the series of the call's service, if it has had requests in the period."""
+        """Returns the request counts of the call's service over the call's period. Empty if none are recorded."""
         result = UsageResult(counts_requests=True)
         if call.service_id in self._tiers:
             tier, steps, parts = select_steps(self._tiers[call.service_id], call)
@@ -50,12 +55,12 @@ class RequestHistory:
         return result
 
     def dump(self) -> bytes:
-        """Returns the history as a `UsageResult` with a series for each tier of each service."""
+        """Serialises the history for saving, as a `UsageResult` with a series for each resolution of each service."""
         series = (_series(key, tier.first, tier.columns) for key, tiers in self._tiers.items() for tier in tiers)
         return UsageResult(series=series).SerializeToString()
 
     def load(self, data: bytes) -> None:
-        """Restores what `dump` returned.
+        """Restores the request history from the bytes that `dump` returned.
 
         Raises:
             DecodeError, ValueError: the data is damaged. Nothing is restored.

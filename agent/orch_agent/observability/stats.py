@@ -18,7 +18,7 @@ CACHE_TTL_S = 1.0
 
 
 class StatsReader:
-    """Reads container counters through the runtime."""
+    """Reads the resource usage counters of the node's containers from the runtime, with a one-second cache."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime

@@ -1,4 +1,4 @@
-"""Samples the usage of the node and its tasks and the requests to routes, and keeps the history in files."""
+"""Samples the resource usage of the node and its tasks, and the requests to routes, and saves their history."""
 
 from __future__ import annotations
 
@@ -33,20 +33,22 @@ _STEP_MS: Final = defaults.USAGE_FINE_STEP_MS
 
 
 class _Counter(NamedTuple):
-    """The CPU time that had been used at some moment."""
+    """A reading of a cumulative CPU time counter, and when it was taken."""
 
     cpu_ns: float
     at_unix_ms: int
 
 
 class UsageRecorder:
-    """Keeps the node's `UsageHistory` and `RequestHistory`, which only threads touch.
+    """Samples the node's resource usage and request counts periodically, and keeps their history in files.
+
+    The `UsageHistory` and `RequestHistory` are accessed only from threads, never on the event loop.
 
     Args:
         runtime: reads the counters of containers.
         controllers: a live view of the node's tasks by ID.
-        directory: holds the files. Its file system is the disk that is measured.
-        take_requests: returns the counts of each routed service since its previous call.
+        directory: where the files are saved. Its file system is the disk that is measured.
+        take_requests: returns the request counts of each service with routes since its previous call.
     """
 
     def __init__(
@@ -73,12 +75,15 @@ class UsageRecorder:
         self._disk_size_bytes = 0
 
     def task_changed(self, task: Task, status: TaskStatus) -> None:
-        """Notes the end of a task, which may have been too short to be sampled."""
+        """Queues a task for the usage history if this status shows that it has ended.
+
+        A task that was too short-lived to be sampled therefore still appears in the history.
+        """
         if status.state > TASK_STATE_RUNNING and status.container.started_at_unix_ms:
             self._ended[task.id] = task, status
 
     def answer(self, call: UsageCall) -> UsageResult:
-        """Answers a call. It blocks."""
+        """Answers a query from the history of resource usage or of requests. It blocks, so call it in a thread."""
         with self._lock:
             if call.detail == UsageCall.DETAIL_REQUESTS:
                 return self._requests.answer(call)
@@ -87,9 +92,12 @@ class UsageRecorder:
         return result
 
     async def run(self) -> None:
-        """Samples at the end of each step until cancelled."""
+        """Loads the saved history, and then takes a sample every `USAGE_FINE_STEP_MS` until cancelled.
+
+        The history is saved every `USAGE_COARSE_STEP_MS`, and when the loop ends.
+        """
         await asyncio.to_thread(self._load)
-        await self._read_tasks()  # rates need an earlier reading
+        await self._read_tasks()  # CPU rates need an earlier reading as their baseline.
         try:
             while True:
                 # The margin keeps a sleep that ends slightly early from sampling the same step twice.
@@ -109,7 +117,7 @@ class UsageRecorder:
         try:
             containers = await self._runtime.stats()
         except (LinkLost, LinkRefused):
-            return []  # `NodeHealth` reports it
+            return []  # `NodeHealth` reports the supervisor's failure.
         now = now_unix_ms()
         before = self._counters
         found = []
@@ -130,7 +138,8 @@ class UsageRecorder:
         self._disk_size_bytes = used_bytes = 0
         with suppress(OSError):
             _, used_bytes, free_bytes = shutil.disk_usage(self._file.parent.parent)
-            self._disk_size_bytes = used_bytes + free_bytes  # without the reserve, as in df(1)
+            # This excludes the blocks reserved for root, as df(1) does.
+            self._disk_size_bytes = used_bytes + free_bytes
         return Reading(_cores(before, self._node_counter), read_memory().used, used_bytes)
 
     def _record(self, at_unix_ms: int, tasks: list[tuple[Task, Reading]], ended: list[tuple[Task, TaskStatus]]) -> None:
@@ -145,7 +154,7 @@ class UsageRecorder:
             self._requests.record(at_unix_ms, services)
 
     def _close(self, ended: list[tuple[Task, TaskStatus]]) -> None:
-        """Saves the history, with the tasks that have ended since the last sample."""
+        """Adds the tasks that have ended since the last sample to the history, and saves it for the last time."""
         with self._lock:
             for task, status in ended:
                 self._history.record_end(task, status)
@@ -175,6 +184,6 @@ class UsageRecorder:
 
 
 def _cores(before: _Counter, now: _Counter) -> float:
-    # A container that has only just started would show a meaningless peak.
+    # Average over at least a second, or a container that has only just started would show a meaningless peak.
     elapsed_ms = max(now.at_unix_ms - before.at_unix_ms, 1000)
     return max(now.cpu_ns - before.cpu_ns, 0) / (elapsed_ms * 1e6)

@@ -1,4 +1,7 @@
-"""The CPU and memory that a node, its services and its tasks have used: an hour in detail, and a day in outline."""
+"""The history of the CPU and memory usage of a node, its services and its tasks.
+
+It covers the last hour at a fine resolution, and the last day at a coarse one.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _NODE: Final = ("", "")
 
 
 class Reading(NamedTuple):
-    """What was used during one fine step."""
+    """One sample of resource usage: the average CPU cores during a sampling step, and the memory and disk in use."""
 
     cores: float
     memory_bytes: float
@@ -29,10 +32,11 @@ class Reading(NamedTuple):
 
 @dataclass
 class _Track:
-    """The history of the node, of a service's tasks on it, or of one task."""
+    """The usage history of one subject: the whole node, all tasks of a service on the node, or a single task."""
 
     about: UsageSeries
-    #: They have the `COLUMNS`. The first holds the sum of each step's readings, and the others their peak.
+    #: The fine and coarse time series, each with the `COLUMNS`. The first column has the sum of each step's CPU
+    #: readings, and the other columns have peak values.
     tiers: list[Tier] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -50,7 +54,10 @@ class _Track:
                 column[-1] = max(column[-1], value)
 
     def series(self, call: UsageCall, lifetime: UsageSeries) -> UsageSeries:
-        """Returns the requested steps. CPU is averaged over the part of each step that lies within `lifetime`."""
+        """Returns this track's history, resampled to the period and step length that the call asks for.
+
+        CPU usage is averaged over the part of each step that lies within `lifetime`. The other columns are peaks.
+        """
         tier, steps, parts = select_steps(self.tiers, call)
         starts = (call.since_unix_ms + step * call.step_ms for step in steps)
         spans = (min(at + call.step_ms, lifetime.until_unix_ms) - max(at, lifetime.since_unix_ms) for at in starts)
@@ -68,14 +75,20 @@ class _Track:
 
 
 class UsageHistory:
-    """Records readings and answers `UsageCall`. It is not thread-safe."""
+    """Keeps the time series of resource usage for a node, its services and its tasks, and answers queries.
+
+    It is not thread-safe.
+    """
 
     def __init__(self) -> None:
         self._tracks = {_NODE: _Track(UsageSeries())}
         self._latest: dict[tuple[str, str], Reading] = {}
 
     def record(self, at_unix_ms: int, node: Reading, tasks: Iterable[tuple[Task, Reading]]) -> None:
-        """Adds the readings of the fine step that starts at a time."""
+        """Adds the readings of the node and its tasks for the sampling step that starts at `at_unix_ms`.
+
+        It also adds each service's total over its tasks, and expires old data.
+        """
         self._latest = {_NODE: node}
         self._tracks[_NODE].add(at_unix_ms, node)
         services: dict[str, list[tuple[Task, Reading]]] = {}
@@ -91,7 +104,11 @@ class UsageHistory:
         self._expire(at_unix_ms)
 
     def record_end(self, task: Task, status: TaskStatus) -> None:
-        """Notes how a task ended. A task that was killed for its memory had reached its limit, if only briefly."""
+        """Records in a task's history when it ended, and its failure reason if any.
+
+        For a task that the OOM killer ended, the memory limit is recorded as its peak, because it must have reached the
+        limit at least briefly.
+        """
         track = self._track(task, task.id)
         at_unix_ms = status.timestamp_unix_ms // _STEP_MS * _STEP_MS
         limit = task.spec.resources.limits.memory_bytes if status.reason == FAILURE_REASON_OOM else 0
@@ -111,7 +128,10 @@ class UsageHistory:
         return self._tracks[key]
 
     def _expire(self, now_unix_ms: int) -> None:
-        """Drops what is too old. Beyond the limit, the services with the most finished tasks lose their oldest."""
+        """Drops old data of the tasks and services that are no longer running, and limits how many are kept.
+
+        Beyond `USAGE_FINISHED_SERIES`, the services with the most finished tasks lose their oldest.
+        """
         ranks: Counter[str] = Counter()
         ranked = []
         for key in sorted(self._tracks.keys() - self._latest.keys(), key=lambda key: -self._until(key)):
@@ -131,7 +151,7 @@ class UsageHistory:
         return self._tracks[key].about.until_unix_ms
 
     def answer(self, call: UsageCall, now_unix_ms: int) -> UsageResult:
-        """Returns the node's series, and those that the call selects."""
+        """Returns the usage history of the whole node, and of the services or tasks that the call selects."""
         result = UsageResult()
         node = self._tracks[_NODE].about
         is_recent = now_unix_ms - node.until_unix_ms < 3 * _STEP_MS
@@ -150,7 +170,7 @@ class UsageHistory:
         return result
 
     def dump(self) -> bytes:
-        """Returns the history as a `UsageResult` with a series for each tier of each track."""
+        """Serialises the history for saving, as a `UsageResult` with a series for each resolution of each track."""
         saved = UsageResult()
         for track in self._tracks.values():
             for tier in track.tiers:
@@ -161,7 +181,7 @@ class UsageHistory:
         return saved.SerializeToString()
 
     def load(self, data: bytes) -> None:
-        """Restores what `dump` returned.
+        """Restores the usage history from the bytes that `dump` returned.
 
         Raises:
             DecodeError, ValueError: the data is damaged. Nothing is restored.
@@ -177,7 +197,7 @@ class UsageHistory:
 
 
 def _about(series: UsageSeries) -> UsageSeries:
-    """Returns a copy without the steps."""
+    """Returns a copy of a series with only its metadata, such as the IDs, and none of its data points."""
     left_out = (*COLUMNS, "first_step")
     return UsageSeries(**{entry.name: value for entry, value in series.ListFields() if entry.name not in left_out})
 

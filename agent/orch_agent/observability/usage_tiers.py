@@ -1,4 +1,4 @@
-"""Columns of figures over time, in two resolutions: an hour in detail, and a day in outline."""
+"""Stores time series at two resolutions, called tiers: a fine one for an hour, and a coarse one for a day."""
 
 from __future__ import annotations
 
@@ -13,27 +13,30 @@ from orch_proto.node_pb2 import UsageCall
 
 @dataclass
 class Tier:
-    """Columns of equal length, with a value for each step."""
+    """A time series at one resolution: equally long columns of values, with one value for each time step."""
 
     step_ms: int
     kept_ms: int
     columns: list[array[float]]
-    #: The number of the first step, counted from the epoch.
+    #: The number of the first stored step, counted from the Unix epoch.
     first: int = 0
 
     def advance(self, at_unix_ms: int) -> None:
-        """Makes the step that contains a time the last one. New steps start at 0."""
+        """Extends the columns with zeros so that their last value is for the step that contains `at_unix_ms`.
+
+        Expired steps are dropped, and so are any later steps if the clock was set back.
+        """
         step = at_unix_ms // self.step_ms
         self.expire(at_unix_ms)
         if step < self.first or not self.columns[0]:
             self.first = step
         length = step - self.first + 1
         for column in self.columns:
-            del column[length:]  # the clock was set back
+            del column[length:]  # Later steps exist only if the clock was set back.
             column.extend([0.0] * (length - len(column)))
 
     def expire(self, now_unix_ms: int) -> None:
-        """Drops the steps that are too old."""
+        """Drops the steps that are older than `kept_ms`."""
         oldest_step = (now_unix_ms - self.kept_ms) // self.step_ms - 1
         count = oldest_step - self.first
         if count > 0:
@@ -43,7 +46,7 @@ class Tier:
 
 
 def new_tiers(columns: int) -> list[Tier]:
-    """Returns an empty fine tier and an empty coarse one."""
+    """Returns an empty fine tier and an empty coarse tier, each with this number of columns."""
     resolutions = (
         (defaults.USAGE_FINE_STEP_MS, defaults.USAGE_FINE_KEPT_MS),
         (defaults.USAGE_COARSE_STEP_MS, defaults.USAGE_COARSE_KEPT_MS),
@@ -52,7 +55,12 @@ def new_tiers(columns: int) -> list[Tier]:
 
 
 def select_steps(tiers: Sequence[Tier], call: UsageCall) -> tuple[Tier, range, list[slice]]:
-    """Returns the tier that answers a call, the call's steps that it has, and the part of a column for each."""
+    """Maps the time steps that a usage query asks for to the stored data.
+
+    Returns:
+        The tier to read, which is the coarse one if the query is aligned to it; the indexes of the query's steps for
+        which that tier has data; and, for each of these steps, the slice of a column that it covers.
+    """
     fine, coarse = tiers
     fits_coarse = call.step_ms % coarse.step_ms == 0 and call.since_unix_ms % coarse.step_ms == 0
     tier = coarse if fits_coarse else fine

@@ -16,7 +16,7 @@ _MAP_WAIT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Host IDs `first` to `first + count - 1`."""
+    """A range of subordinate user or group IDs on the host, from `first` to `first + count - 1`."""
 
     first: int
     count: int
@@ -55,10 +55,10 @@ def map_arguments(own: int, ranges: list[Range]) -> list[str]:
 
 
 def check() -> tuple[list[str], list[str]]:
-    """Checks the prerequisites and returns the user and group maps.
+    """Checks that the host can map subordinate IDs, and returns the arguments for newuidmap and newgidmap.
 
     Raises:
-        RootlessError: the tools or the ranges are missing.
+        RootlessError: either tool is not installed, or the user has no subordinate IDs.
     """
     for tool in ("newuidmap", "newgidmap"):
         if shutil.which(tool) is None:

@@ -59,7 +59,10 @@ def set_up_mounts(run_dir: Path) -> None:
 
 
 def run(run_dir: Path, command: Sequence[str], outside: int) -> int:
-    """Sets up the namespaces, runs orchd and returns its exit status."""
+    """Sets up the namespaces from inside, runs orchd as a child, and returns its exit status.
+
+    Meanwhile, it acts as their init process: it forwards stop signals to orchd and reaps zombies.
+    """
     become_root(outside)
     set_up_mounts(run_dir)
     child = os.fork()
@@ -84,7 +87,7 @@ def run(run_dir: Path, command: Sequence[str], outside: int) -> int:
 
 
 def main(run_dir: Path, command: Sequence[str], outside: int) -> None:
-    """Runs orchd and exits with its status. Never returns."""
+    """The entry point of the init process in the rootless namespaces. Runs orchd, and exits with its status."""
     code = 1
     try:
         code = run(run_dir, command, outside)

@@ -29,7 +29,7 @@ NAMESPACES = (
 
 
 def command(state_dir: Path, run_dir: Path, arguments: Sequence[str]) -> list[str]:
-    """Returns the command line of the parent process. `arguments` are passed on to orchd."""
+    """Returns the command line that starts a rootless orchd's parent process. `arguments` are passed on to orchd."""
     paths = ["--state-dir", str(state_dir.absolute()), "--run-dir", str(run_dir.absolute())]
     return python_module("orch_agent.rootless.outside", str(run_dir.absolute()), *arguments, *paths)
 
@@ -49,7 +49,7 @@ class RootlessParent:
         self._init_pid = 0
 
     def run(self) -> int:
-        """Runs orchd and returns its exit status.
+        """Creates the namespaces, starts slirp4netns, runs orchd inside them, and returns orchd's exit status.
 
         Raises:
             RootlessError: a prerequisite is missing, or another orchd is running.
@@ -109,7 +109,10 @@ class RootlessParent:
             os.kill(self._init_pid, signal.SIGTERM)
 
     def _wait(self, network: subprocess.Popen[bytes]) -> int:
-        """Waits for orchd to exit. Stops it if slirp4netns exits first, because it cannot work without a network."""
+        """Waits for orchd to exit, and returns its exit status.
+
+        If slirp4netns exits first, orchd is stopped, because it cannot work without a network, and the status is 1.
+        """
         result = 0
         while True:
             pid, status = os.wait()

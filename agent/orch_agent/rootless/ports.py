@@ -20,7 +20,7 @@ POLL_INTERVAL_S = 0.2  # Cheap: a check compares two sets in memory.
 RECONCILE_INTERVAL_S = 30.0
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the default for published ports
 UNPRIVILEGED = 1024
-#: Protocol, host address and port.
+#: A port forward of slirp4netns: the protocol, the host address and the port.
 Forward = tuple[str, str, int]
 
 
@@ -61,7 +61,10 @@ class PortForwarder:
         self._refused: dict[Forward, str] = {}
 
     async def run(self) -> None:
-        """Reconciles until cancelled. Existing forwards stay in place afterwards."""
+        """Keeps slirp4netns's port forwards in sync with the published ports, until cancelled.
+
+        Existing forwards stay in place after the cancellation.
+        """
         done: frozenset[Forward] | None = None
         done_at = 0.0
         while True:
@@ -87,7 +90,9 @@ class PortForwarder:
         return reasons
 
     def reconcile(self, desired: frozenset[Forward]) -> None:
-        """Adds and removes forwards as needed. A refused port is logged once and retried on every call.
+        """Adds and removes port forwards in slirp4netns so that it has exactly the `desired` ones.
+
+        A port that slirp4netns refuses is logged once, and retried on every call.
 
         Raises:
             OSError, ValueError: a request to slirp4netns failed.

@@ -1,4 +1,7 @@
-"""Runs slirp4netns, which connects a network namespace for a user who cannot create interfaces on the host."""
+"""Runs slirp4netns, which gives a rootless orchd's network namespace access to the host's network.
+
+It works in user space, because an unprivileged user cannot create interfaces on the host.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The connection to the leader, and the calls that arrive over it."""
+"""The agent's session with the leader, and the handlers of the calls that arrive over it."""

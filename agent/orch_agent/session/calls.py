@@ -29,7 +29,7 @@ log = loggers.get("calls")
 
 
 def call_error(error: Exception) -> calls.CallError:
-    """Converts an exception into an error response."""
+    """Converts an exception into the error response of a call, with a matching gRPC status code."""
     match error:
         case ImageNotFound() | NotInRegistry() | VolumeNotFound():
             code = "NOT_FOUND"
@@ -46,7 +46,7 @@ def call_error(error: Exception) -> calls.CallError:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeCallHandler:
-    """Passes each call to the part of the node that answers it."""
+    """Dispatches the short calls that a manager sends to this node to the components that answer them."""
 
     images: ImageCalls
     volumes: VolumeCalls
@@ -60,7 +60,7 @@ class NodeCallHandler:
     containers: KeptContainers
 
     async def handle(self, call: calls.NodeCall) -> calls.NodeCallResult:
-        """Handles a call and returns its result or error."""
+        """Handles a manager's call, and returns its result. An exception is returned as an error in the result."""
         result = calls.NodeCallResult(call_id=call.call_id)
         try:
             with CancellationGuard():
@@ -94,7 +94,7 @@ class NodeCallHandler:
                 await run_for_client(call.client, lambda: self._answer_in_thread(call, result))
 
     def _answer_in_thread(self, call: calls.NodeCall, result: calls.NodeCallResult) -> None:
-        """Answers the calls that block on the disk or on a registry."""
+        """Answers a call that blocks on the disk or on a registry, by filling in `result`. Runs in a thread."""
         match call.WhichOneof("call"):
             case "disk_usage":
                 result.disk_usage.CopyFrom(self.disk.measure(call.disk_usage))

@@ -42,7 +42,8 @@ log = loggers.get("session")
 MAX_OUTGOING = 256
 MAX_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.
 CLOSE_TIMEOUT_S = 2.0
-TRAFFIC_WAIT_S = 0.2  # How long a heartbeat waits for the counters of routes. Late ones get an extra heartbeat.
+# How long a heartbeat waits for the counters of routes. Counters that are late are sent in an extra heartbeat.
+TRAFFIC_WAIT_S = 0.2
 _Stream = grpc.aio.StreamStreamCall[dispatcher.AgentMessage, dispatcher.ManagerMessage]
 
 
@@ -53,21 +54,21 @@ class SessionHandler(Protocol):
         """Handles a new session. A COMPLETE assignment set follows."""
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
-        """Handles a list of all managers. An empty list carries no information."""
+        """Handles a new list of all managers' addresses. An empty list carries no information."""
 
     def node_changed(self, node: objects.Node) -> None:
         """Handles an update of this node's Node object."""
 
 
 class SessionClient:
-    """Maintains a session with the leader until cancelled.
+    """Maintains the agent's session with the leader, and reconnects whenever it ends.
 
     Args:
         node_id: this node's ID.
         managers: the managers to try.
         dial: returns a lazily connected channel to the manager at an address. The caller closes it.
         describe: returns the node's current description.
-        reporter: holds the task statuses to send.
+        reporter: provides the task statuses to send.
         worker: receives assignments.
         calls: handles short calls.
         relay: serves streaming calls.
@@ -75,7 +76,7 @@ class SessionClient:
         applied: waits until the network reflects an assignment set that needs confirmation, and returns its ID.
         traffic: counts the requests to routes.
         cpu: measures the tasks that are autoscaled by CPU usage.
-        leases: has the leases of volumes renewed.
+        leases: renews the leases of the node's volumes over the session.
     """
 
     def __init__(
@@ -113,9 +114,10 @@ class SessionClient:
         self._timing = SessionTiming()
         self._description_changed = asyncio.Event()
         self._heard_at_s = 0.0
-        #: Set when the next heartbeat may be due at another time.
+        #: Set when the time at which the next heartbeat is due may have changed.
         self._heartbeat_news = asyncio.Event()
-        #: When the session ended, or when the leader was last heard if it fell silent. None before the first session.
+        #: When the last session ended, or, if it timed out, when the leader's last message arrived. None before the
+        #: first session.
         self._lost_at_s: float | None = None
         self._reconnect_requested = asyncio.Event()
         self._outdated = asyncio.Event()
@@ -126,20 +128,23 @@ class SessionClient:
         self.status = SessionStatus()
 
     def resend_description(self) -> None:
-        """Resends the node's description because it has changed."""
+        """Has the node's description sent to the leader now if it has changed, instead of at the next refresh."""
         self._description_changed.set()
 
     def reconnect_now(self) -> None:
-        """Skips the current backoff, or the one after the current attempt."""
+        """Makes the agent reconnect without waiting for its backoff. During an attempt, the next backoff is skipped."""
         self._reconnect_requested.set()
 
     def replace_after(self, delay_s: float) -> None:
-        """Replaces the current session, if it lasts that long, with one that uses the node's latest certificate."""
+        """Ends the current session after `delay_s`, so that the agent reconnects with the node's latest certificate.
+
+        It has no effect if that session has already ended by then.
+        """
         asyncio.get_running_loop().call_later(delay_s, self._outdated.set)
 
     @property
     def is_usable(self) -> bool:
-        """Whether there is a session that is not being replaced."""
+        """Whether the agent has a session with the leader that is not about to be replaced for a new certificate."""
         return self.status.connected and not self._outdated.is_set()
 
     def announce_stop(self, reason: objects.NodeStopReason.ValueType) -> None:
@@ -163,7 +168,10 @@ class SessionClient:
             await wait_for_event(self._closed, CLOSE_TIMEOUT_S)
 
     async def run(self) -> None:
-        """Runs sessions one after another, and follows redirects to the leader without delay."""
+        """Connects to the leader, and reconnects with a backoff whenever the session ends, until `close`.
+
+        A redirect to the leader is followed without the backoff.
+        """
         await self._run_sessions()
         self._closed.set()
 
@@ -175,7 +183,8 @@ class SessionClient:
             address = self._managers.next()
             leader = ""
             turn_s = 0.0
-            self._reconnect_requested.clear()  # A request that comes during this attempt applies to the next one.
+            # A reconnect request that arrives during this attempt applies to the next attempt.
+            self._reconnect_requested.clear()
             try:
                 with CancellationGuard():
                     await self._run_session(address)
@@ -191,14 +200,14 @@ class SessionClient:
             log.info("session.ended", manager=address, why=self.status.last_error, leader=leader or "unknown")
             if self._closing.is_set():
                 return
-            if self._outdated.is_set():  # The manager has not failed.
+            if self._outdated.is_set():  # The session ended for a new certificate, so the manager has not failed.
                 await self._back_off(turn_s)
                 continue
             is_redirect = leader not in ("", address)
             if is_redirect and redirected < MAX_REDIRECTS:
                 redirected += 1
                 self._managers.set_leader(leader)
-                await self._back_off(turn_s)  # A leadership transfer redirects all nodes at once.
+                await self._back_off(turn_s)  # Add jitter, because a leadership transfer redirects all nodes at once.
                 continue
             redirected = 0
             self._managers.mark_failed(address)
@@ -206,7 +215,7 @@ class SessionClient:
                 self._timing.reset_backoff()
 
     async def _back_off(self, timeout_s: float) -> bool:
-        """Waits for the backoff to elapse. Returns True if it was interrupted."""
+        """Waits for `timeout_s` before the next attempt. Returns True if `reconnect_now` cut the wait short."""
         await wait_for_event(self._reconnect_requested, timeout_s)
         return self._reconnect_requested.is_set()
 
@@ -239,7 +248,7 @@ class SessionClient:
     async def _attach(self, stream: _Stream) -> None:
         loop = asyncio.get_running_loop()
         self._initial_description = self._description()
-        detached_for_ms = 0  # means that the node has had no leader yet
+        detached_for_ms = 0  # 0 means that the node has not had a session yet.
         if self._lost_at_s is not None:
             detached_for_ms = 1 + round((loop.time() - self._lost_at_s) * 1000)
         opening = dispatcher.SessionOpen(
@@ -333,7 +342,8 @@ class SessionClient:
                         self._handle_end(message.end)
 
     def _handle_heartbeat_ack(self, ack: dispatcher.HeartbeatAck) -> None:
-        is_answer = ack.sequence > 0  # The leader also sends one unasked, when the period or the managers change.
+        # The leader also sends an unsolicited acknowledgement when the period or the managers change.
+        is_answer = ack.sequence > 0
         self._timing.update(ack.period_ms, ack.nodes, self._heard_at_s, is_answer=is_answer)
         self._heartbeat_news.set()
         if is_answer:
@@ -356,7 +366,11 @@ class SessionClient:
     async def _send_heartbeats(
         self, outgoing: asyncio.Queue[dispatcher.AgentMessage], silence: asyncio.Timeout
     ) -> None:
-        """Sends heartbeats on time, even if HAProxy or the supervisor is slow to provide their counters."""
+        """Sends heartbeats to the leader periodically, with the counts of requests and the CPU usage of tasks.
+
+        A heartbeat is sent on time even if HAProxy or the supervisor is slow to provide those counters. Each heartbeat
+        arms the `silence` timeout, which ends the session if the leader does not answer.
+        """
         loop = asyncio.get_running_loop()
         counting: asyncio.Task[dispatcher.Heartbeat] | None = None
         async with TaskGroup() as group:
@@ -378,7 +392,7 @@ class SessionClient:
                 await outgoing.put(dispatcher.AgentMessage(heartbeat=heartbeat))
 
     async def _until_heartbeat_due(self, late_counters: asyncio.Task[dispatcher.Heartbeat] | None) -> None:
-        """Waits for the next heartbeat's time, or for the counters that missed the last one."""
+        """Waits until the next heartbeat is due, or until the counters that missed the last heartbeat are ready."""
         with suppress(TimeoutError):
             while late_counters is None or not late_counters.done():
                 self._heartbeat_news.clear()
@@ -418,12 +432,14 @@ class SessionClient:
 
     async def _end_when_outdated(self) -> None:
         await self._outdated.wait()
-        if not self._closing.is_set():  # No other session would tell the leader that the node is leaving.
+        # While closing, keep this session: no later session would tell the leader that the node is leaving.
+        if not self._closing.is_set():
             raise _SessionBroken("the node has a new certificate")
 
     async def _handle_call(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         message = dispatcher.AgentMessage(call_result=await self._calls.handle(call))
-        if reason := await _refusal_reason(message):  # sending it would end the session
+        # Sending a response that the manager refuses would end the session.
+        if reason := await _refusal_reason(message):
             error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=reason)
             message.call_result.CopyFrom(node_calls.NodeCallResult(call_id=call.call_id, error=error))
         await outgoing.put(message)
@@ -435,7 +451,7 @@ async def _send_queued(traffic: TrafficCounter, outgoing: asyncio.Queue[dispatch
 
 
 async def _refusal_reason(message: dispatcher.AgentMessage) -> str:
-    """Returns why the manager would refuse a response, or an empty string."""
+    """Returns why the manager would refuse a call's response for exceeding a request limit, or an empty string."""
     data = message.SerializeToString()
     if len(data) > defaults.REQUEST_BYTES:
         return f"the node's response has {len(data)} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
@@ -447,7 +463,7 @@ async def _refusal_reason(message: dispatcher.AgentMessage) -> str:
 
 
 class _SessionBroken(Exception):  # noqa: N818 -- named for the condition
-    """Raised when the session ends. `leader` is the leader's address, if the manager provided it."""
+    """Raised when the session ends or cannot be opened. `leader` is the leader's address, if the manager gave it."""
 
     def __init__(self, reason: str, leader: str = "") -> None:
         super().__init__(reason)
@@ -464,7 +480,10 @@ def _leader(errors: BaseExceptionGroup) -> str:
 
 
 def _is_untrusted(error: grpc.aio.AioRpcError) -> bool:
-    """Returns whether the manager's certificate was refused. gRPC says so only in its TLS library's text."""
+    """Returns whether a gRPC error means that this node does not trust the manager's certificate.
+
+    gRPC shows this only in the error text of its TLS library.
+    """
     return "CERTIFICATE_VERIFY_FAILED" in (error.details() or "")
 
 

@@ -1,4 +1,4 @@
-"""Answers the short calls about this node's images."""
+"""Answers the request-response calls about this node's images, such as list, inspect, tag and remove."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def unix_ms(rfc3339: str) -> int:
 
 
 def image_summary(image: ImageInfo, node: NodeFacts, unique_bytes: int = 0) -> calls.ImageSummary:
-    """Summarises an image for the control API. An index digest is listed before the manifest digest."""
+    """Summarises an image for the control API. Its references by manifest digest come after those by index digest."""
     by_manifest = f"@{image.manifest_digest}"
     return calls.ImageSummary(
         id=image.id,
@@ -61,7 +61,7 @@ class ImageCalls:
         return calls.ImageTransfersResult(transfers=self._pulls.transfers | self._peers.transfers)
 
     def list(self) -> calls.ImageListResult:
-        """Returns a summary of each image."""
+        """Returns a summary of each image on this node."""
         unique_bytes = self._store.unique_bytes()
         images = [image_summary(image, self._node(), unique_bytes.get(image.id, 0)) for image in self._store.list()]
         return calls.ImageListResult(images=images)
@@ -90,12 +90,16 @@ class ImageCalls:
         return calls.ImageRemoveResult(untagged=removal.untagged, deleted=deleted)
 
     def tag(self, call: calls.ImageTagCall) -> None:
-        """Gives an image another name."""
+        """Adds the reference `call.target` to the local image `call.source`, as ``docker tag`` does."""
         self._store.tag(call.source, call.target)
 
 
 def resolve_in_registry(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
-    """Asks the registry which digest a reference has now. Blocks."""
+    """Asks the registry for an image reference's current digest, and returns the reference pinned to it.
+
+    If the call asks for them, the result also has the exposed ports, or the manifest and the platforms. Blocks on the
+    network.
+    """
     login = to_login(call.login)
     if not call.describe:
         pinned = resolve(call.reference, login=login)
@@ -116,5 +120,5 @@ def _platforms(platforms: Iterable[ImagePlatform]) -> list[types.Platform]:
 
 
 def _platform(system: str, architecture: str, variant: str) -> types.Platform:
-    """Returns an image's platform, shortened to fit the limit of its fields. The image may be hostile."""
+    """Returns a `Platform` with each value truncated to its field's limit, because an image may be malicious."""
     return types.Platform(os=system[:64], architecture=architecture[:64], variant=variant[:64])

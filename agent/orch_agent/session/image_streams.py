@@ -1,4 +1,4 @@
-"""Serves the calls about images that carry an archive or report progress."""
+"""Serves the streaming calls about images, which carry an archive or report progress."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ class ImageStreams:
         self._files = files
 
     async def run_job(self, call: calls.RelayCall, client: ClientStream, scope: ImageScope) -> None:
-        """Saves the upload or a container's changes to a file, runs the job in a worker and streams its events."""
+        """Runs an image load, import, commit, pull or push in a worker process, and streams its progress and result.
+
+        The client's upload, or the container's changes for a commit, is first saved to a temporary file.
+        """
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The worker starts up while the upload is being received.
         async with self._workers.worker() as worker:
@@ -100,7 +103,7 @@ class ImageStreams:
                 await asyncio.gather(forwarding, return_exceptions=True)
 
     async def fetch(self, call: calls.ImageFetchCall, client: ClientStream) -> None:
-        """Fetches an image from another node and reports the progress."""
+        """Copies an image from another node to this one, and streams the progress and the result to the client."""
         fetching = asyncio.create_task(self._peers.fetch(call.reference, call.image_id), name="image-fetch")
         try:
             while not await _ends_within(fetching, defaults.TRANSFER_PROGRESS_MS / 1000):
@@ -110,7 +113,7 @@ class ImageStreams:
         finally:
             fetching.cancel()
         if "@" not in call.reference and not call.keeps_names:
-            # The user chose this image, so it replaces even one that was tagged later on this node.
+            # The user chose this image, so it takes the tag even from an image that was tagged later on this node.
             await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
         fetched = image_summary(await asyncio.to_thread(self._images.resolve, call.image_id), self._node())
         await client.send(calls.RelayOutput(result=calls.RelayResult(images=[fetched])))

@@ -30,7 +30,10 @@ _PULSE_S = defaults.LOG_SILENCE_MS / 5000
 
 
 class LogStreams:
-    """Serves the call for logs. `controllers` is a live view of the node's tasks by ID."""
+    """Serves the streaming call that reads and follows task logs on this node.
+
+    `controllers` is a live view of the node's tasks by ID.
+    """
 
     def __init__(
         self,
@@ -45,7 +48,10 @@ class LogStreams:
         self._controllers = controllers
 
     async def serve(self, call: calls.LogsCall, client: ClientStream, caller: str) -> None:
-        """Sends the requested lines, until they end or the client leaves. The calls of a `caller` share its turns."""
+        """Streams the requested log lines to a client, until the logs end or the client disconnects.
+
+        All calls of the same `caller` share one fair share of the log reader thread.
+        """
         if not all(map(is_task_id, call.task_ids)):
             raise RelayFailed("INVALID_ARGUMENT", "cannot read logs: a task ID is not valid; list tasks with orch ps")
         listening = asyncio.create_task(_until_cancelled(client), name="logs-caller")
@@ -81,7 +87,7 @@ class LogStreams:
             tails = [tail for logs in found.groups async for tail in answer.share_tail(logs, followed)]
             await answer.send_in_order([(log, count) for log, count in tails if log.task_id not in followed])
             is_read.set()
-            # Merging by time would wait for a silent task, so followed lines are sent as they come.
+            # Merging by time would wait for a task that writes nothing, so followed lines are sent as they come.
             for log, count in tails:
                 if log.task_id in followed:
                     group.create_task(answer.send(answer.lines(log, count, followed[log.task_id])))
@@ -94,7 +100,7 @@ class LogStreams:
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """Reads and sends the lines for one call."""
+    """Reads the log lines for one logs call, and sends them to the client."""
 
     node: NodeFacts
     options: calls.LogsOptions
@@ -102,7 +108,11 @@ class _Answer:
     caller: str
 
     async def share_tail(self, logs: list[FoundLog], followed: Collection[str]) -> AsyncIterator[tuple[FoundLog, int]]:
-        """Yields logs with the length of their tails. A running task gets it all, and others what is left."""
+        """Divides the requested tail length among a group of logs, newest first, and yields (log, number of lines).
+
+        The log of a running task always gets the full length. Any other log gets what the newer logs have not used, and
+        is skipped if that is nothing.
+        """
         left = self.options.tail_lines
         for log in logs:
             is_followed = log.task_id in followed
@@ -111,13 +121,14 @@ class _Answer:
             if left > 0 and log is not logs[-1]:
                 found = sum([len(lines) async for lines in self.lines(log, left)])
                 left = max(0, left - found)
-                if not found and not is_followed:  # a search would read all of it again
+                # Skip a log without matching lines, or a search would read all of it again.
+                if not found and not is_followed:
                     continue
             if length or is_running:
                 yield log, length
 
     async def send_in_order(self, tails: list[tuple[FoundLog, int]]) -> None:
-        """Sends the lines that exist now."""
+        """Sends the existing lines of several logs, merged by timestamp. Each log comes with its tail length."""
         streams = [self.lines(log, count) for log, count in tails]
         await self.send(merge_by_time(streams, [log.origin.created_unix_ms * 1_000_000 for log, _ in tails]))
 
@@ -129,7 +140,10 @@ class _Answer:
     async def lines(
         self, log: FoundLog, tail_lines: int, output_closed: asyncio.Event | None = None
     ) -> AsyncIterator[list[calls.LogLine]]:
-        """Yields a log's lines in chunks. With `output_closed`, it follows the log until that is set."""
+        """Yields a log's lines in chunks, labelled with their task and node.
+
+        With `output_closed`, it follows the log until that event is set.
+        """
         options = copy.deepcopy(self.options)
         options.tail_lines = tail_lines
         async for records in stream_records(log.path, options, output_closed, self.caller, log.span):
@@ -151,7 +165,7 @@ class _Answer:
 
 
 async def _send_signs_of_life(client: ClientStream, is_read: asyncio.Event) -> None:
-    """Lets the manager tell a long search from a node that hangs."""
+    """Sends empty keepalive messages until `is_read` is set, so the manager can tell a long search from a hung node."""
     while True:
         await wait_for_event(is_read, _PULSE_S)
         if is_read.is_set():

@@ -12,7 +12,7 @@ MAX_MANAGERS = 64  # Limits the list that a manager can send. Real clusters have
 
 
 class ManagerQueue:
-    """The managers, in the order in which they are tried.
+    """The addresses of the known managers, in the order in which the agent tries to connect to them.
 
     Args:
         addresses: the initially known managers. Must not be empty.
@@ -30,7 +30,7 @@ class ManagerQueue:
         return tuple(sorted(self._queue))
 
     def next(self) -> str:
-        """Returns the manager to try next."""
+        """Returns the address to try next: the leader's if it is known, or else the first in the queue."""
         return self._leader or self._queue[0]
 
     def set_leader(self, address: str) -> None:
@@ -40,7 +40,7 @@ class ManagerQueue:
         self._leader = address if address in self._queue else ""
 
     def mark_failed(self, address: str) -> None:
-        """Moves a manager to the back because it is unreachable or knows no leader."""
+        """Moves a manager to the back of the queue, because it is unreachable or knows no leader."""
         if address == self._leader:
             self._leader = ""
         if address in self._queue:

@@ -21,7 +21,9 @@ _RETRY_S: Final = 1.0
 
 
 class RefusalReporter:
-    """The daemon's audit sink. It logs entries, and also reports denials to the leader.
+    """The daemon's audit sink. It logs audit entries, and also reports denied requests to the leader.
+
+    Denials are rate-limited for each caller.
 
     Args:
         node_id: this node's ID.
@@ -35,7 +37,7 @@ class RefusalReporter:
         self._limit = RateLimit(defaults.AUDIT_DENIALS * 1000 / defaults.AUDIT_WINDOW_MS, defaults.AUDIT_DENIALS)
 
     async def run(self) -> None:
-        """Receives and reports the audit entries of this process until cancelled."""
+        """Acts as this process's audit sink until cancelled, and sends each denial to the leader, with retries."""
         with recording_to(self._record):
             while True:
                 refusal = await self._pending.get()
@@ -63,7 +65,7 @@ class RefusalReporter:
         write_audit_line(entry)
 
     async def _send(self, refusal: NodeRefusal) -> bool:
-        """Sends one report. Returns False if it should be retried."""
+        """Reports one denied request to the leader. Returns False if that failed and should be retried."""
         if (channel := self._channel()) is None:
             return False
         call = RelayStub(channel).ReportNodeRefusal(refusal, timeout=defaults.RPC_TIMEOUT_MS / 1000)

@@ -37,7 +37,7 @@ FIRST_CALL_WAIT_S = 10.0
 
 
 class RelayServer:
-    """Opens relay streams, and passes each call to the part of the node that serves it."""
+    """Opens a relay stream to the manager for each streaming call, and dispatches the call to its handler."""
 
     def __init__(
         self,
@@ -62,7 +62,10 @@ class RelayServer:
         self._image_permits = FairPermits(defaults.IMAGE_JOBS)
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
-        """Opens a relay stream and serves the call on it. Errors are sent to the client."""
+        """Opens the relay stream that the manager has asked for, and serves the call that arrives on it.
+
+        Errors are sent to the client.
+        """
         stream = dispatcher_pb2_grpc.RelayStub(channel).Open(None)
         try:
             hello = dispatcher.RelayHello(relay_id=relay_id, node_id=self._node_id)
@@ -97,7 +100,10 @@ class RelayServer:
             await client.send(calls.RelayOutput(error=failure))
 
     def _image_permit(self, call: calls.RelayCall) -> AbstractContextManager[None]:
-        """Limits the image jobs of users other than administrators, because each job has a process."""
+        """Returns a context manager that limits a client's concurrent image calls, because each job needs a process.
+
+        It raises `RelayFailed` if the limit is reached. Administrators and other kinds of calls are not limited.
+        """
         kind = call.WhichOneof("call") or ""
         if not call.client or not kind.startswith("image_"):
             return nullcontext()

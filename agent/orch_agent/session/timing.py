@@ -1,4 +1,4 @@
-"""Decides when the agent connects, and how long it waits for a manager. Performs no I/O."""
+"""Computes the backoffs, timeouts and heartbeat times of the agent's session with the leader. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ import random
 from orch_model.nodes import reconnect_spread_s
 from orch_proto import defaults
 
-#: How many periods a heartbeat may stay unanswered. A long period counts as the default one.
+#: How many heartbeat periods a heartbeat may stay unanswered. For this, the period is capped at the default period.
 _UNANSWERED_PERIODS = 1.5
 
 
 class SessionTiming:
-    """What the last leader said about the cluster, and the waits that follow from it."""
+    """Computes the session's backoffs, timeouts and heartbeat times.
+
+    They depend on the heartbeat period and the cluster size that the last leader has reported.
+    """
 
     def __init__(self, random_source: random.Random | None = None) -> None:
         self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
@@ -20,7 +23,7 @@ class SessionTiming:
         self._period_s = defaults.HEARTBEAT_PERIOD_MS / 1000
         #: The size of the cluster, or 0 while it is unknown.
         self._nodes = 0
-        #: The time over which the nodes spread their attempts. It is 0 in a small cluster.
+        #: The range of the jitter with which nodes spread out their connection attempts. It is 0 in a small cluster.
         self._spread_s = 0.0
         self._has_timed_out = False
         self._backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS
@@ -29,7 +32,10 @@ class SessionTiming:
         self._term = 0
 
     def session_opened(self, term: int) -> None:
-        """Forgets the failed attempts: the outage is over, and must not slow down the recovery from the next one."""
+        """Resets the backoff after a session has opened, so that the past outage does not slow down the next recovery.
+
+        If sessions in the same leader's `term` keep breaking early, the initial backoff still doubles with each.
+        """
         if term != self._term:
             self._term = term
             self.reset_backoff()
@@ -37,7 +43,11 @@ class SessionTiming:
         self._session_backoff_ms = min(self._session_backoff_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
 
     def update(self, period_ms: int, nodes: int, now_s: float, *, is_answer: bool = True) -> None:
-        """Records what the leader has said. Only an answer may put the next heartbeat off: it has a new deadline."""
+        """Records the heartbeat period and cluster size that the leader has sent, and schedules the next heartbeat.
+
+        Only an answer to a heartbeat (`is_answer`) may postpone the next heartbeat, because only then has the leader
+        renewed the node's deadline. An unsolicited message can only bring it forward.
+        """
         if period_ms:
             self._period_s = max(period_ms / 1000, 0.1)
         self._nodes = nodes
@@ -47,36 +57,53 @@ class SessionTiming:
         self.heartbeat_due_s = due_s if is_answer else min(due_s, self.heartbeat_due_s)
 
     def guess_size(self, nodes: int) -> None:
-        """Takes a follower's count of nodes, which includes those that are down, until a leader gives its own."""
+        """Uses a follower's count of nodes as the cluster size, unless the size is already known.
+
+        That count includes nodes that are down, so it serves only until a leader reports its own.
+        """
         if nodes and not self._nodes:
             self._nodes = nodes
             self._spread_s = reconnect_spread_s(nodes)
 
     def attach_timed_out(self) -> None:
-        """Backs off further, unless the cluster is known to be small: the manager may be in a storm of attempts."""
+        """Increases the jitter and timeouts after a manager has failed to open a session in time.
+
+        The manager may be overloaded by a reconnect storm. Nothing changes if the cluster is known to be small.
+        """
         if self._spread_s or not self._nodes:
             self._has_timed_out = True
             doubled_s = min(2 * self._spread_s or 1.0, defaults.AGENT_BACKOFF_LAST_MS / 1000)
             self._spread_s = max(self._spread_s, doubled_s)
 
     def heartbeat_sent(self, now_s: float) -> float:
-        """Schedules the next heartbeat, and returns when to look for another leader if this one stays silent."""
+        """Schedules the next heartbeat, and returns the deadline for the leader's answer to the one just sent.
+
+        After that deadline, the agent ends the session and looks for another leader.
+        """
         self.heartbeat_due_s = now_s + self._period_s
         return now_s + _UNANSWERED_PERIODS * min(self._period_s, defaults.HEARTBEAT_PERIOD_MS / 1000) + self._spread_s
 
     def attach_wait_s(self, *, is_connected: bool) -> float:
-        """Returns how long a manager has to open a session. One that has completed the handshake is only busy."""
+        """Returns the timeout for one stage of opening a session with a manager.
+
+        Once the connection is established (`is_connected`), the timeout is longer, because a manager that has completed
+        the handshake is merely busy.
+        """
         if not is_connected:
             return defaults.AGENT_CONNECT_WAIT_MS / 1000 + self._spread_s
-        # Calls are served in order, so an agent that gives up loses its place and still costs the manager a turn.
+        # The manager serves calls in order, so an agent that gives up loses its place and still costs the manager work.
         return defaults.RPC_TIMEOUT_MS / 1000 * (3 if self._has_timed_out else 1) + self._spread_s
 
     def turn_s(self) -> float:
-        """Returns a random wait that keeps the nodes of a large cluster from connecting all at once."""
+        """Returns a random delay (jitter) that keeps the nodes of a large cluster from all connecting at once."""
         return self._random.uniform(0, self._spread_s)
 
     def next_backoff_s(self, attempt_s: float) -> float:
-        """Returns the wait after an attempt or a session that has lasted for `attempt_s`."""
+        """Returns how long to wait before reconnecting, using exponential backoff with jitter.
+
+        `attempt_s` is how long the failed attempt or session lasted. If that exceeds the longest backoff, the backoff
+        starts again from the shortest.
+        """
         if attempt_s > defaults.AGENT_BACKOFF_LAST_MS / 1000:
             self.reset_backoff()
         wait_s = self._backoff_ms / 1000 * self._random.uniform(0.5, 1.0)
@@ -84,5 +111,5 @@ class SessionTiming:
         return max(wait_s, self.turn_s())
 
     def reset_backoff(self) -> None:
-        """Starts again with the shortest backoff."""
+        """Resets the reconnect backoff to its shortest value."""
         self._backoff_ms = self._session_backoff_ms = defaults.AGENT_BACKOFF_FIRST_MS

@@ -1,4 +1,4 @@
-"""Answers the short calls about this node's volumes."""
+"""Answers the request-response calls about this node's volumes, such as list, create, prune and remove."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class VolumeCalls:
         self._in_use = in_use
 
     def answer(self, call: calls.NodeCall, result: calls.NodeCallResult) -> None:
-        """Runs a call about volumes and fills in its result. Blocks on the disk."""
+        """Dispatches a call about volumes, and writes the answer into `result`. Blocks on disk I/O."""
         match call.WhichOneof("call"):
             case "volume_list":
                 result.volume_list.CopyFrom(self._list(call.volume_list))
@@ -44,7 +44,7 @@ class VolumeCalls:
                 result.volume_remove.SetInParent()
 
     def _list(self, call: calls.VolumeListCall) -> calls.VolumeListResult:
-        """Returns all volumes, or the one that the call names."""
+        """Returns all volumes on this node, or only the volume that the call names."""
         selected = (volume for volume in self._store.list(call.name) if call.name in ("", volume.name))
         volumes = [self._local_volume(volume) for volume in selected]
         if call.sizes:
@@ -58,16 +58,19 @@ class VolumeCalls:
         )
 
     def _create(self, call: calls.VolumeCreateCall) -> calls.LocalVolume:
-        """Creates a volume, unless it exists."""
+        """Creates a volume on this node unless it exists, and returns its description.
+
+        If the call says that the volume is expected to exist, a missing volume is an error instead.
+        """
         if call.options:
             raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
-        if call.is_expected:  # an empty volume would hide that the data is lost
+        if call.is_expected:  # Creating an empty volume would hide the fact that the data is lost.
             self._store.require(call.name, None, self._node().hostname)
         as_subvolume = call.as_subvolume and not self._store.pool.problem()
         return self._local_volume(self._store.ensure(call.name, labels=call.labels, as_subvolume=as_subvolume))
 
     def _prune(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:
-        """Removes the selected volumes that nothing uses."""
+        """Removes the unused volumes that match the call's filters, and returns their names and the bytes freed."""
         pruned = calls.VolumePruneResult()
         for volume in self._store.list():
             if _is_prunable(volume, call) and not self._in_use.used_by(volume.name):
@@ -80,7 +83,7 @@ class VolumeCalls:
         return pruned
 
     def _remove(self, call: calls.VolumeRemoveCall) -> None:
-        """Removes a volume that nothing uses."""
+        """Removes a volume from this node, and raises `VolumeInUse` if a task or container still uses it."""
         self._check_owner(call)
         self._store.remove(call.name, mounting_tasks=self._in_use.used_by, even_if_kept=call.names_copy)
         if call.is_local:  # no manager knows of this removal yet

@@ -19,7 +19,10 @@ from orch_support.waiting import until_tick_s
 
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
-    """Checks the running containers among `controllers`, a live view by task ID, until cancelled."""
+    """Periodically measures the writable layers of running containers, and kills the tasks that exceed their limit.
+
+    `controllers` is a live view of the node's tasks by ID. Runs until cancelled.
+    """
     limits: dict[TaskController, LayerLimit] = {}
     checks: dict[TaskController, asyncio.Task[None]] = {}
     loop = asyncio.get_running_loop()
@@ -28,12 +31,13 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
             await asyncio.sleep(until_tick_s(CHECK_INTERVAL_S))
             running = [task for task in controllers.values() if task.status.container.pid and not task.is_finished]
             limits = {task: limits[task] if task in limits else _limit_of(task, snapshots) for task in running}
-            # A layer with very many files takes long to measure. The others do not wait for it.
+            # A layer with very many files takes a long time to measure. Its check continues in the background, so that
+            # other layers need not wait.
             checks = {task: check for task, check in checks.items() if not check.done()}
             unchecked = {task: limit for task, limit in limits.items() if task not in checks}
             if not unchecked:
                 continue
-            # Checks that run side by side compete for the GIL. They take turns, unless that would delay the round.
+            # Concurrent checks compete for the GIL, so they run one after another, unless that would delay this pass.
             deadline_s = loop.time() + CHECK_INTERVAL_S / 2
             for task in await asyncio.to_thread(_due, unchecked):
                 checks[task] = group.create_task(_check(task, limits[task]))

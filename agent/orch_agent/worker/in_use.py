@@ -1,4 +1,4 @@
-"""Finds what the node's tasks still need, so that nothing removes it."""
+"""Finds the images, containers, networks and volumes that the node's tasks still use, so that nothing removes them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from orch_proto.objects_pb2 import Task
 
 
 class InUse:
-    """Answers from the present tasks, on any thread. `worker` returns the worker, which is created later."""
+    """Reports which images, containers and volumes the node's current tasks and standalone containers use.
+
+    Its methods may be called from any thread. `worker` is a function because the worker is created after this object.
+    """
 
     def __init__(
         self,
@@ -33,33 +36,36 @@ class InUse:
         self._named: WeakKeyDictionary[TaskController, tuple[object, frozenset[str]]] = WeakKeyDictionary()
 
     def images(self) -> set[str]:
-        """Returns the IDs of the images that containers and mounts need."""
+        """Returns the IDs of the images that are in use by tasks, standalone containers or mounts."""
         kept = {container.image_id for container in list(self._containers.records.values())}
         live = {each.image_id for each in list(self._worker().controllers.values()) if not each.is_cleaned_up}
         return (self._mount_points.image_ids() | kept | live) - {""}
 
     def containers(self) -> set[str]:
-        """Returns the keys of the containers whose tasks have not been cleaned up."""
+        """Returns the `container_key` of each container whose task has not been cleaned up yet."""
         return {
             container_key(each.task) for each in list(self._worker().controllers.values()) if not each.is_cleaned_up
         }
 
     def attached_tasks(self) -> list[str]:
-        """Returns the IDs of the tasks that need their networks."""
+        """Returns the IDs of the tasks that have not finished, and so still need their networks."""
         return [task_id for task_id, each in list(self._worker().controllers.items()) if not each.is_finished]
 
     def used_by(self, volume: str) -> list[str]:
-        """Returns the names of the tasks and standalone containers that have a volume."""
+        """Returns the names of the unfinished tasks and the standalone containers that mount a volume.
+
+        Stopped standalone containers are included.
+        """
         kept = self._containers.mounting_containers(volume)
         if kept:
             for task in list(self._worker().assigned.tasks.values()):
                 if task.service_id in kept:
-                    kept[task.service_id] = task.service_name  # it may have been renamed
+                    kept[task.service_id] = task.service_name  # The container may have been renamed.
         return sorted({*self.mounting_tasks(volume), *kept.values()})
 
     def mounting_tasks(self, volume: str) -> list[str]:
         """Returns the names of the unfinished tasks that mount a volume."""
-        # A stack is reported as removed before its finished tasks are cleaned up, so those do not count.
+        # A stack is reported as removed before its finished tasks are cleaned up, so finished tasks must not count.
         return sorted(
             slot_name(each.task)
             for each in list(self._worker().controllers.values())
@@ -67,18 +73,22 @@ class InUse:
         )
 
     def named_volumes(self, task: Task) -> frozenset[str]:
-        """Returns the volumes that a task mounts. Anonymous ones, which have no policies, may be missing."""
+        """Returns the names of the volumes that a task mounts, with templates expanded.
+
+        Anonymous volumes may be missing from the result, which is harmless because they have no policies.
+        """
         node = self._node()
         controller = self._worker().controllers.get(task.id)
         if controller is None:
             return frozenset(named_volumes(task, node))
-        # These names may come from an earlier name of the node.
+        # The volumes that were actually prepared may have other names, if a template used an earlier name of the node.
         prepared = controller.prepared.volumes if controller.prepared else {}
         inputs = (task, node, prepared)
         last_inputs, names = self._named.get(controller, (None, frozenset[str]()))
         if inputs != last_inputs:
             names = frozenset(named_volumes(task, node).union(prepared.values()))
-        self._named[controller] = (inputs, names)  # even if equal, because identical objects compare faster
+        # Store the inputs even if they are equal, because identical objects compare faster next time.
+        self._named[controller] = (inputs, names)
         return names
 
     def _mounts(self, task: Task, volume: str) -> bool:

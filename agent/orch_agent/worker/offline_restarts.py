@@ -50,14 +50,16 @@ def replacements(
     new_id: Callable[[], str],
     targets: Sequence[objects.Task] = (),
 ) -> list[objects.Task]:
-    """Returns replacements for finished tasks.
+    """Returns new tasks that replace the node's finished tasks, where the restart policy asks for that.
+
+    A finished sidecar is also replaced if this node has replaced its target.
 
     Args:
-        tasks: all tasks on the node, with their current statuses.
+        tasks: the tasks to consider, with their current statuses. All of a slot's tasks on this node must be included.
         acknowledged: the IDs of the tasks whose final status a leader has acknowledged.
         now_ms: the current time in Unix milliseconds.
         new_id: generates task IDs.
-        targets: the tasks of the services whose networks these share.
+        targets: the tasks of the services whose network namespaces the sidecars among `tasks` join.
     """
     created = []
     for history in _by_slot(tasks).values():
@@ -67,14 +69,15 @@ def replacements(
             continue
         target = _live_target(last, targets) if last.target_task_id else ""
         if target != last.target_task_id:
-            if target:  # a new target always gets its sidecars
+            if target:  # A new target always gets its sidecars, whatever their restart policy.
                 created.append(_replacement(last, _WITH_TARGET, now_ms, new_id()))
                 created[-1].target_task_id = target
             continue
         if last.status.state not in _RESTARTABLE_STATES or last.spec.standalone.stays_stopped:
             continue
         if last.HasField("job_iteration"):
-            continue  # a leader may retry it too, or never learn of this attempt and repeat it
+            # A job's task is left to the leader, which may also retry it, or never learn of this attempt and repeat it.
+            continue
         decision = restart.decide_restart(last, history, last.spec.restart, now_ms)
         if decision.restart:
             created.append(_replacement(last, decision, now_ms, new_id()))
@@ -82,7 +85,10 @@ def replacements(
 
 
 def _live_target(sidecar: objects.Task, tasks: Sequence[objects.Task]) -> str:
-    """Returns the ID of a sidecar's target if that is alive, or else of its replacement by this node, if any."""
+    """Returns the ID of the task whose network namespace a restarted sidecar should join, or "" if there is none.
+
+    That is the sidecar's own target if it is still alive, or else a live replacement that this node has created.
+    """
     place = (sidecar_target(sidecar.spec), sidecar.stack_id, sidecar.slot)
     in_place = [task for task in tasks if (task.service_name, task.stack_id, task.slot) == place]
     live = [task for task in in_place if _should_run(task) and not _has_ended(task)]
@@ -92,7 +98,7 @@ def _live_target(sidecar: objects.Task, tasks: Sequence[objects.Task]) -> str:
 
 
 def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: int, task_id: str) -> objects.Task:
-    # Tasks are ordered by creation time, and the old one may come from a clock that is ahead of this node's.
+    # Tasks are ordered by creation time, and the old task's time may come from a clock that is ahead of this node's.
     now_ms = max(now_ms, old.meta.created_at_unix_ms + 1)
     task = objects.Task()
     task.CopyFrom(old)
@@ -134,7 +140,11 @@ def due_to_start(tasks: Sequence[objects.Task], *, offline_since_ms: int, now_ms
 
 
 def expired_history(tasks: Sequence[objects.Task], local: Collection[str]) -> list[str]:
-    """Returns the IDs of finished local replacements that are older than the history the restart policy needs."""
+    """Returns the IDs of the old replacement tasks that this node can forget while it has no leader.
+
+    These are the finished tasks in `local` (created by this node) beyond the history that is kept for each slot:
+    `REPLACEMENTS_KEPT` tasks, or more if the restart policy needs them.
+    """
     dropped = []
     for history in _by_slot(tasks).values():
         ended = [task.id for task in history[:-1] if task.id in local and _has_ended(task)]

@@ -18,21 +18,21 @@ from orch_support.clock import now_unix_ms
 from orch_support.waiting import wait_for_event, wait_until
 
 _T = TypeVar("_T")
-#: While this many tasks are starting, batches are this far apart.
+#: While at least `BURST_TASKS` tasks are starting, batches are sent at most once per `_BURST_INTERVAL_S`.
 BURST_TASKS: Final = 8
 _BURST_INTERVAL_S: Final = 0.25
-#: READY is not among them, because a task can wait there for the leader.
+#: The states in which a task counts as starting. READY is left out, because a task can wait there for the leader.
 _STARTING_STATES: Final = {types.TASK_STATE_ACCEPTED, types.TASK_STATE_PREPARING, types.TASK_STATE_STARTING}
 
 
 class StatusReporter:
-    """Buffers the updates that the leader has not acknowledged yet.
+    """Buffers task statuses until the leader has acknowledged them, and groups them into batches.
 
     Only one batch is in flight at a time, so a quiet node reports immediately and a busy node sends large batches. Only
     a task's latest status is kept, because its observed state only moves forward.
 
-    A batch that only has running tasks is the exception. Nothing waits for it, so the leader may acknowledge it with
-    the endpoints that follow from it, which saves a message.
+    The exception is a batch that has only RUNNING statuses: the next batch does not wait for its acknowledgement. The
+    leader may therefore delay that acknowledgement and send it with the resulting endpoints, which saves a message.
 
     Each batch costs the cluster a commit, a step of the control loops and a broadcast, however few statuses it has. So
     during a burst of starts, the reporter waits a moment for further statuses.
@@ -53,7 +53,7 @@ class StatusReporter:
         self.on_final_acknowledged: Callable[[Collection[str]], None] = lambda _task_ids: None
 
     def report(self, task_id: str, status: types.TaskStatus) -> None:
-        """Queues a status."""
+        """Queues a task's status for the leader, replacing any earlier status of the task that has not been sent."""
         self._queued[task_id] = _shortened(status)
         if status.state in _STARTING_STATES:
             self._starting.add(task_id)
@@ -62,7 +62,10 @@ class StatusReporter:
         self._changed.set()
 
     def report_replacement(self, replacement: dispatcher.Replacement) -> None:
-        """Queues a locally created task. It must be queued after the task that it replaces."""
+        """Queues the report of a replacement task that this node has created without a leader.
+
+        It must be queued after the task that it replaces.
+        """
         self._replacements[replacement.task_id] = replacement
         self._changed.set()
 
@@ -77,7 +80,7 @@ class StatusReporter:
         return task_id not in self._queued and task_id not in self._in_flight
 
     def session_ended(self) -> None:
-        """Requeues the batch in flight, which may not have arrived."""
+        """Requeues the unacknowledged updates when the session ends, because they may not have reached the leader."""
         self._queued = {**self._in_flight, **self._queued}
         self._replacements = {**self._replacements_in_flight, **self._replacements}
         self._in_flight = {}
@@ -85,7 +88,7 @@ class StatusReporter:
         self._changed.set()
 
     def acknowledged(self, batch: int) -> None:
-        """Records that the leader has committed a batch."""
+        """Records that the leader has committed a batch, so that the next can be sent. Older batches are ignored."""
         if batch == self._batch:
             ended = [key for key, status in self._in_flight.items() if status.state >= types.TASK_STATE_COMPLETE]
             self._in_flight = {}
@@ -95,7 +98,10 @@ class StatusReporter:
                 self.on_final_acknowledged(ended)
 
     async def next_batch(self) -> dispatcher.StatusBatch:
-        """Waits until updates are queued and no batch is in flight, then returns the next batch."""
+        """Waits until the next batch of queued updates may be sent, marks it as in flight, and returns it.
+
+        Normally, that is when the leader has acknowledged the previous batch.
+        """
         await self._until_batch_due()
         self._batch += 1
         replacements = _first_batch(

@@ -1,8 +1,10 @@
 """Runs a controller for each assigned task, adopts existing containers and removes stray ones.
 
-The leader says what should run, and the supervisor says what does. Either may connect first, so no controller runs
-until the previous agent's containers have been adopted. Without a leader, the worker replaces finished tasks itself.
-Such a task is called local until a leader assigns it.
+The leader says which tasks should run, and the supervisor says which containers do run. Either may connect first, so no
+controller runs until the previous agent's containers have been adopted.
+
+Without a leader, the worker replaces finished tasks itself. Such a replacement is called "local" until a leader assigns
+it.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ class Worker:
 
     @property
     def assigned(self) -> AssignedObjects:
-        """The current assignments."""
+        """The tasks, networks, services and other objects that the leader has currently assigned to this node."""
         return self._assignments.assigned
 
     @property
@@ -93,19 +95,23 @@ class Worker:
         return self._adopted.is_set()
 
     async def wait_until_adopted(self) -> None:
-        """Waits for `has_adopted_tasks`."""
+        """Waits until all containers that predate this agent have been adopted by a controller."""
         await self._adopted.wait()
 
     @property
     def knows_all_containers(self) -> bool:
-        """Whether a container without a controller does not exist. A reboot erases the node's own records."""
+        """Whether the controllers cover every container on the node, so that any other container can be assumed gone.
+
+        This needs the leader's assignments as well as the adoption of existing containers, because a reboot erases the
+        node's own records.
+        """
         standalone = (task for task in self.assigned.tasks.values() if is_standalone(task))
         known = {controller.task.service_id for controller in self.controllers.values()}
         is_informed = self.has_adopted_tasks and bool(self._assignments.result)
         return is_informed and all(task.service_id in known for task in standalone)
 
     def running_task_ids(self) -> list[str]:
-        """Returns the tasks that are running and have not been told to stop."""
+        """Returns the IDs of the node's tasks that are running and have not been told to stop."""
         if self.has_adopted_tasks:
             tasks = [(each.task, each.status) for each in self.controllers.values()]
         else:
@@ -116,7 +122,10 @@ class Worker:
     # ---- from the leader ---------------------------------------------------------------------------
 
     def topic_digests(self) -> list[str]:
-        """Returns `SessionOpen.topic_digests`."""
+        """Returns the digests of the service endpoints that this node already has, for `SessionOpen.topic_digests`.
+
+        There is a digest for each topic: a group of endpoints that the same nodes subscribe to.
+        """
         return self._assignments.topic_digests()
 
     def apply_assignments(self, received: dispatcher.AssignmentSet) -> None:
@@ -150,18 +159,24 @@ class Worker:
             self._retain_containers()
 
     def mark_drained(self, notice: dispatcher.TrafficDrained) -> None:
-        """Records that all nodes have removed some tasks from load balancing."""
+        """Tells the controllers of these tasks that all nodes have removed the tasks from load balancing."""
         for task_id in notice.task_ids:
             if (controller := self.controllers.get(task_id)) is not None:
                 controller.drain.mark_drained(at_once=notice.at_once)
 
     def session_lost(self) -> None:
-        """Handles the end of a session. The next one starts with a COMPLETE set."""
+        """Handles the end of the session with the leader, and starts the timer for offline restarts.
+
+        The next session starts with a COMPLETE assignment set.
+        """
         self._assignments.reset()
         self.leader_reports(cannot_write=True)
 
     def leader_reports(self, *, cannot_write: bool) -> None:
-        """Treats a leader that cannot write as absent, because it cannot replace tasks either."""
+        """Records whether the leader can write to its datastore, which starts or stops the timer for offline restarts.
+
+        A leader that cannot write counts as absent, because it cannot replace tasks either.
+        """
         if not cannot_write:
             self._lost_at_s = None
             return
@@ -183,7 +198,11 @@ class Worker:
                 self._start(TaskController(task, self._context))
 
     def _reconcile(self) -> None:
-        """Reconciles with a COMPLETE set: stops unassigned tasks and resends statuses that the leader has missed."""
+        """Reconciles the controllers with a COMPLETE assignment set.
+
+        It stops the tasks that are no longer assigned, and resends the statuses and replacements that the leader has
+        missed.
+        """
         self._local -= self.assigned.tasks.keys()
         for task_id, controller in list(self.controllers.items()):
             task = self.assigned.tasks.get(task_id)
@@ -200,7 +219,10 @@ class Worker:
         self._group.create_task(asyncio.to_thread(self._context.finished_jobs.retain, known))
 
     def _retain_containers(self) -> None:
-        """Removes the files of standalone containers that have no task left. Only a leader can tell."""
+        """Removes the files of the standalone containers that have no task left.
+
+        It does nothing without current assignments, because only a leader knows which containers still exist.
+        """
         if self._assignments.result:
             local = (controller.task for task_id, controller in self.controllers.items() if task_id in self._local)
             self._storage.retain_containers(local, self._group)
@@ -224,9 +246,10 @@ class Worker:
             self._offline_work.set()
 
     async def _wait_for_abandoned(self, controller: TaskController) -> None:
-        """Delays a new task until any abandoned task that has its slot or one of its volumes has stopped.
+        """Delays a new task until any abandoned task with the same slot or one of the same volumes has stopped.
 
-        The leader no longer tracks such tasks.
+        An abandoned task is orphaned or no longer assigned. The leader does not track it any more, so the node must do
+        the waiting, for a limited time.
         """
         new = controller.task
         if controller.status.state >= types.TASK_STATE_STARTING or new.id in self._abandoned:
@@ -255,7 +278,8 @@ class Worker:
             with FaultBoundary(task_id):
                 self.on_removed(controller.task)
             if is_standalone(controller.task):
-                self._retain_containers()  # it may have been preparing when it was removed
+                # The container may still have been preparing when it was removed, and have created files since.
+                self._retain_containers()
         self._runs.pop(task_id, None)
         self._acknowledged.discard(task_id)
         self._reporter.forget(task_id)
@@ -323,7 +347,10 @@ class Worker:
         self._reporter.report_replacement(offline_restarts.to_replacement(task))
 
     def _drop_local(self, task_id: str) -> None:
-        """Removes a finished task from a chain of replacements that the leader has not seen yet."""
+        """Discards an old replacement task that this node created offline and the leader has not seen yet.
+
+        The task that replaced it is relinked to its predecessor, so that the chain of replacements stays intact.
+        """
         dropped = self.controllers[task_id].task
         for controller in self.controllers.values():
             if controller.task.replaces == task_id:
@@ -363,7 +390,7 @@ class Worker:
     # ---- from the runtime --------------------------------------------------------------------------
 
     def runtime_event(self, message: JsonObject) -> None:
-        """Handles an event from the supervisor."""
+        """Passes a container's exit or out-of-memory event from the supervisor to the task's controller."""
         event = runtime_protocol.parse_event(message)
         controller = self.controllers.get(event.id) if event is not None else None
         if isinstance(event, runtime_protocol.ExitEvent) and controller is not None:
@@ -402,7 +429,7 @@ class Worker:
         except LinkRefused as error:
             log.warning("quota.limit_failed", why=str(error))
         except LinkLost:
-            return  # they are sent again on the next connection
+            return  # The quotas are sent again on the next connection.
 
     async def _adopt_existing(self, containers: dict[str, ContainerView]) -> None:
         """Adopts the previous agent's tasks, then applies the assignments that have arrived since.
@@ -418,7 +445,7 @@ class Worker:
         for task_id, controller in self.controllers.items():
             marker = self._records.commit_pause(task_id)
             if marker.exists():  # The previous agent died during a commit, so nobody else will resume the container.
-                with suppress(LinkRefused):  # It has exited.
+                with suppress(LinkRefused):  # The supervisor refuses if the container has exited.
                     await self._context.runtime.link.call_now(OP_RESUME, {"id": task_id})
                 controller.tracker.record_pause(paused=False)
                 marker.unlink(missing_ok=True)
@@ -428,7 +455,10 @@ class Worker:
             self._start_or_update(list(self.assigned.tasks))
 
     async def _remove_leftovers(self, containers: dict[str, ContainerView]) -> None:
-        """Removes the build containers, stand-ins and root file systems that a killed agent left behind."""
+        """Removes the build containers, helper containers and root file systems that a killed agent left behind.
+
+        The helper containers are those that were created only to mount the files of another container.
+        """
         for container_id in containers:
             if step_containers.is_abandoned(container_id) or container_id.startswith(STAND_IN_PREFIX):
                 await self._context.runtime.delete_now(container_id)
@@ -437,7 +467,9 @@ class Worker:
 
     def _adopt(self, record: TaskRecord, existing: ContainerView | None) -> None:
         if existing is not None and existing.is_starting:
-            existing = None  # Repeating the start request returns the outcome of the pending one.
+            # Treat the container as not started: repeating the start request returns the outcome of the pending
+            # request.
+            existing = None
         if record.acknowledged:
             self._acknowledged.add(record.task.id)
         if record.task.replaces:
@@ -470,7 +502,11 @@ class Worker:
 
 
 def _takes_over_from(new: objects.Task, old: objects.Task) -> bool:
-    """Returns whether a task takes the slot of another, or a volume of another service's task."""
+    """Returns whether a new task must wait for an old task to stop.
+
+    That is the case if both have the same slot of one service, or if they belong to different services and the old task
+    mounts one of the new task's node-local volumes.
+    """
     if old.service_name == new.service_name:
         return old.slot == new.slot
     volumes = {mount.source for mount in new.spec.container.mounts if stores_data_on_node(mount)}
@@ -478,7 +514,7 @@ def _takes_over_from(new: objects.Task, old: objects.Task) -> bool:
 
 
 async def _log_failure(request: asyncio.Task[JsonObject]) -> None:
-    """Awaits a network request and logs any failure. The next full sync repairs it."""
+    """Awaits a request to the network process, and only logs a failure, because the next full sync repairs it."""
     try:
         await request
     except (LinkLost, LinkRefused) as error:
