@@ -1,4 +1,4 @@
-"""Changes the unlock key, and keeps this manager's key file encrypted with it."""
+"""Autolock: changes the cluster's unlock key, and keeps this manager's key file encrypted with it."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class Autolock:
 
     Args:
         store: the cluster's state.
-        node_id: this manager's node.
-        encrypted_with: the key that unlocked the state, or None if it was not locked.
-        datastore_lock: held while the datastore is replaced.
+        node_id: the ID of this manager's node.
+        encrypted_with: the unlock key that the key file is encrypted with at startup, or None if it was not locked.
+        datastore_lock: held while the datastore is replaced, so that the key file is not rewritten at the same time.
         peers: a client for the other managers, or None for a standalone manager.
     """
 
@@ -51,9 +51,11 @@ class Autolock:
         self._key_changed = asyncio.Event()
 
     async def change(self, action: UnlockKeyAction.ValueType) -> UnlockKeyResponse:
-        """Changes the key, and waits until each manager would need the new one after a restart.
+        """Rotates the unlock key or turns autolock on or off, and waits for the managers to confirm.
 
-        The caller must learn the key in any case, so a manager that does not confirm is named in the response.
+        A manager confirms once it has rewritten its key file, so that it would need the new key after a restart. A
+        manager that does not confirm in time is named in the response instead of causing an error, because the caller
+        must learn the new key in any case.
 
         Raises:
             InvalidArgument: the request names no action.
@@ -70,15 +72,19 @@ class Autolock:
         return response
 
     async def wait_encrypted(self) -> None:
-        """Waits until this manager's disk needs the key that its state holds."""
+        """Waits until this manager's key file is encrypted with the unlock key in the cluster's state.
+
+        If autolock is off, it waits until the key file is no longer locked.
+        """
         await wait_until(lambda: self._encrypted_with == self._desired(), self._key_changed)
 
     async def keep_encrypted(self) -> None:
-        """Encrypts the key file again whenever the cluster's unlock key changes, until cancelled."""
+        """Re-encrypts this manager's key file whenever the cluster's unlock key changes. Runs until cancelled."""
         with closing(self._store.signal(Cluster)) as signal:
             while True:
                 if self._encrypted_with and self._is_outdated():
-                    # A state that is still being read may be from before the cluster was locked with this key.
+                    # Catch up first. A manager that is still loading its state may see a state from before the cluster
+                    # was locked with this key.
                     try:
                         await self._store.read_barrier()
                     except ConsensusError:
@@ -100,7 +106,7 @@ class Autolock:
             previous, self._encrypted_with = self._encrypted_with, key
             self._key_changed.set()
             _log.info("encryption_keys.locked" if key else "encryption_keys.unlocked", node=self._node_id)
-            # The old unlock key and a copy of the disk would reveal the old data encryption key.
+            # Rotate the data encryption key too, because the old unlock key and a copy of the disk would reveal it.
             if key and previous and await datastores.rotate_encryption_key(self._store.datastore):
                 _log.info("encryption_keys.rotated", node=self._node_id)
 

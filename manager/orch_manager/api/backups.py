@@ -1,4 +1,4 @@
-"""The handlers that list, run and check backups for a client."""
+"""The API handlers that list, run and check backups for a client."""
 
 from __future__ import annotations
 
@@ -32,13 +32,18 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Reso
 from orch_support.cancellation import CancellationGuard
 from orch_support.fair_share import FairPermits
 
-#: How many outputs wait for a slow client. Progress is dropped long before results are.
+#: How many queued outputs make a command drop further progress reports, and how many outputs it queues at most. A slow
+#: client thus loses progress long before it loses results.
 _QUEUED_PROGRESS: Final = 16
 _QUEUED_OUTPUTS: Final = 4096
 
 
 class _Outputs:
-    """What a command has yet to tell its client. The work never waits for it."""
+    """The queue of outputs that a backup command has not yet sent to its client.
+
+    Adding an output never blocks, so a slow client cannot delay the backup. If the caller is a member of a team,
+    reports of other owners' saved backups are dropped.
+    """
 
     def __init__(self, team: str) -> None:
         self.team = team
@@ -55,7 +60,10 @@ class _Outputs:
 
     @contextmanager
     def noting_errors(self) -> Iterator[None]:
-        """Lets the command continue after a failure."""
+        """Catches an `OrchError` in the block, so that the command can continue with its next item.
+
+        The first error is kept, to be raised when the command ends. Later errors are sent to the client as warnings.
+        """
         try:
             with CancellationGuard():
                 yield
@@ -67,7 +75,7 @@ class _Outputs:
 
 
 class BackupApi:
-    """Serves the calls about backups on the leader."""
+    """Handles the API calls that list, run and check backups. It runs on the leader."""
 
     def __init__(
         self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: BackupRunner, clock: Clock
@@ -80,7 +88,11 @@ class BackupApi:
         self.target = TargetChanges(store, steps, clock)
 
     async def list_backups(self, repository: str) -> ListBackupsResponse:
-        """Returns the records that the caller may see, or one repository's record and backups."""
+        """Returns the backup records that the caller may see, or one repository's record and its backups.
+
+        A repository holds the backups of one volume, of the cluster's state or of images, and its record summarises
+        them in the store. If `repository` is empty, only the records are listed and the backup target is not contacted.
+        """
         visible = await in_thread(self._store, partial(visible_records, self._store))
         if not repository:
             return ListBackupsResponse(records=visible)
@@ -101,7 +113,11 @@ class BackupApi:
         )
 
     async def run(self, selection: BackupSelection) -> AsyncGenerator[RelayOutput]:
-        """Saves the selected volumes, and then the state."""
+        """Backs up the selected volumes and then the cluster's state, and yields progress and results.
+
+        An empty selection means all volumes with a backup policy that the caller may see. The backup continues if the
+        client disconnects.
+        """
         what = "cannot run backups"
         _require_names(what, selection.volumes)
         records.writable_settings(self._store, what)
@@ -116,7 +132,10 @@ class BackupApi:
             yield output
 
     async def check(self, selection: BackupSelection) -> AsyncGenerator[RelayOutput]:
-        """Verifies the selected repositories."""
+        """Verifies the backup repositories of the selected volumes, and yields progress and results.
+
+        An empty selection means all repositories that the caller may see and that should contain backups.
+        """
         what = "cannot check backups"
         _require_names(what, selection.volumes)
         records.require_settings(self._store, what)
@@ -136,7 +155,8 @@ class BackupApi:
                     await self.operations.save_group(group, outputs.report)
         if not tried and (volumes or outputs.team):
             return
-        # A team learns nothing about the state and the images, which belong to everybody.
+        # The backups of the state and the images cover the whole cluster, so their outputs are discarded if the caller
+        # is a member of a team.
         audience = _Outputs("") if outputs.team else outputs
         with audience.noting_errors():
             await self.operations.save_state(audience.report)
@@ -147,7 +167,11 @@ class BackupApi:
                 await self.operations.check(repository, outputs.report)
 
     async def _follow(self, what: str, work: Callable[[_Outputs], Awaitable[None]]) -> AsyncGenerator[RelayOutput]:
-        """Starts work that continues without the client, and yields what it reports."""
+        """Runs `work` in the background, and yields the outputs that it reports and then a final result.
+
+        The work continues if the client disconnects. If any step has failed, the first error is raised instead of
+        yielding the result.
+        """
         caller = current_call().caller
         outputs = _Outputs(caller.team)
 
@@ -172,7 +196,11 @@ class BackupApi:
 
 
 def visible_records(reader: StoreReader) -> list[BackupRecord]:
-    """Returns the records that the current caller may see. A name may have belonged to another team before."""
+    """Returns the backup records that the current caller may see, sorted by ID.
+
+    A volume's name may have belonged to another team before, so a team member sees a record only if its last backup, if
+    any, also belongs to that team.
+    """
     team = current_call().caller.team
     named = (record for record in reader.all(BackupRecord) if _is_visible(reader, record.id))
     owned = (record for record in named if not record.HasField("last") or team in ("", record.last.team))
@@ -180,7 +208,7 @@ def visible_records(reader: StoreReader) -> list[BackupRecord]:
 
 
 def troubled_records(reader: StoreReader, now_ms: int) -> list[BackupRecord]:
-    """Returns the visible records of the backups that have failed, are damaged or are overdue."""
+    """Returns the backup records that the caller may see and that report a failure, damage or a late backup."""
     return [
         record
         for record in visible_records(reader)
@@ -193,9 +221,10 @@ def _visible_volumes(reader: StoreReader) -> list[str]:
 
 
 def _filled_repositories(reader: StoreReader) -> list[str]:
-    """Returns the visible repositories that should have backups."""
+    """Returns the names of the repositories that the caller may see and that should contain backups."""
     names = {record.id for record in visible_records(reader) if record.HasField("last") or record.HasField("damage")}
-    # A restored state is older than its own backup, so it may have no record of that.
+    # The cluster has been restored. Its state predates the backup that it came from, so it may have no record of that
+    # backup.
     if cluster_of(reader).backups_paused_since_unix_ms and _is_visible(reader, STATE):
         names.add(STATE)
     return sorted(names)

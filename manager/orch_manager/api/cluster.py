@@ -1,4 +1,4 @@
-"""Cluster-level requests: status and backup."""
+"""Handles the requests about the cluster as a whole: its status, and a backup of its state."""
 
 from __future__ import annotations
 
@@ -90,13 +90,18 @@ class ClusterApi:
         self._node_id = node_id
         self._version = version
         self._peers = peers
-        #: Returns what keeps this manager, if it leads, from failing volumes over.
+        #: Returns the problems that prevent the automatic failover of volumes, if this manager is the leader.
         self.failover_troubles: Callable[[], Sequence[control.FailoverTrouble]] = tuple
 
     # ---- status --------------------------------------------------------------------------------------
 
     async def info(self, *, stale: bool, all_managers: bool = False) -> control.ClusterInfoResponse:
-        """Returns the status of the cluster, with this manager's view of etcd if the caller may see it."""
+        """Returns the status of the cluster, with this manager's view of etcd if the caller may see it.
+
+        Args:
+            stale: answer from this manager's own state instead of asking the leader.
+            all_managers: also ask the other managers for their findings about etcd.
+        """
         response = await self._cluster_view(stale=stale)
         status = self._store.datastore.status()
         caller = current_call().caller
@@ -112,14 +117,15 @@ class ClusterApi:
         else:
             problem = DatastoreFull("", "") if datastore.full else status.problem
             warnings = [explain(problem, caller)[0]] if problem else []
-        if not caller.forwarded_by:  # otherwise the manager that asks adds its own
+        # If another manager has forwarded the request, that manager adds its own warnings about etcd.
+        if not caller.forwarded_by:
             response.warnings.extend(
                 f"{text} (see orch doctor etcd)" for text in warnings if text != response.no_leader_reason
             )
         return response
 
     async def leader_view(self) -> control.ClusterInfoResponse:
-        """Returns the cluster's information as this manager, the leader, sees it."""
+        """Returns the status of the cluster from this manager's own state, for the leader's notifier."""
         status = self._store.datastore.status()
         now_ms = self._clock.unix_ms()
         info = self._managers_view()
@@ -129,7 +135,10 @@ class ClusterApi:
         return await self._store.read_in_thread("", lambda: self._with_objects(info))
 
     async def _gather_findings(self, response: control.ClusterInfoResponse, peers: Peers | None) -> None:
-        """Adds the other managers' findings about etcd, and notes on each finding who has it."""
+        """Adds the other managers' findings about etcd to `response`, and notes which managers report each.
+
+        If `peers` is None, the other managers are not asked.
+        """
         findings = response.datastore.findings
         names = {member.node_id: member.hostname or member.node_id for member in response.members}
         for finding in findings:
@@ -155,7 +164,10 @@ class ClusterApi:
                 same.managers.append(names[member.node_id])
 
     async def _cluster_view(self, *, stale: bool) -> control.ClusterInfoResponse:
-        """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
+        """Returns the cluster's status from the leader, or from this manager's own state.
+
+        The local state is used if `stale` is set, there is no leader, or the leader does not respond.
+        """
         found = self._leader.locate()
         if self._peers is None or (found is not None and found.here):
             return await self._own_view()
@@ -172,7 +184,10 @@ class ClusterApi:
         return response
 
     async def _probed_view(self, peers: Peers) -> control.ClusterInfoResponse:
-        """Returns the local view after probing each manager, because only the leader tracks reachability."""
+        """Returns the cluster's status from the local state, after probing whether each manager is reachable.
+
+        The probes are needed because only the leader tracks reachability.
+        """
 
         async def probe(view: MemberView) -> MemberView:
             is_self = view.member.node_id == self._node_id
@@ -181,7 +196,11 @@ class ClusterApi:
         return await self._own_view(await asyncio.gather(*map(probe, members_of(self._store.datastore))))
 
     def _managers_view(self, probed: Sequence[MemberView] = ()) -> control.ClusterInfoResponse:
-        """Returns the part of the local view that does not grow with the cluster."""
+        """Returns the part of the cluster's status that describes the managers, their leader and the settings.
+
+        It uses the local state, and its cost does not grow with the size of the cluster. `probed`, if given, replaces
+        the datastore's own list of managers.
+        """
         status = self._store.datastore.status()
         members = probed or members_of(self._store.datastore)
         response = control.ClusterInfoResponse(
@@ -267,7 +286,10 @@ class ClusterApi:
         return response
 
     def _blocked_hosts(self, team: str) -> Iterator[str]:
-        """Yields the hosts of a team that admit nobody because of a forward-auth service that it cannot see."""
+        """Yields a team's protected hosts that admit nobody because of a forward-auth service outside the team.
+
+        The team's members cannot see that service, so they could not find the problem themselves.
+        """
         targets = forward_auth_targets(self._store)
         for service in self._store.find(Service, team=team):
             for host, stored in service.protected_hosts.items():
@@ -322,10 +344,10 @@ class ClusterApi:
     # ---- backup --------------------------------------------------------------------------------------
 
     async def backup(self) -> AsyncIterator[control.BackupPart]:
-        """Streams a snapshot of the state: a header, the data and its digest.
+        """Streams a snapshot of the cluster's state: a header, the data in parts, and a trailer with its digest.
 
         Raises:
-            Unavailable: this manager has no state yet.
+            Unavailable: this manager has not received the state yet.
         """
         clusters = self._store.all(Cluster)
         if not clusters:

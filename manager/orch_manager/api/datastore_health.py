@@ -22,7 +22,11 @@ _FREE_SPACE: Final = (
 
 
 def describe(status: ExternalDatastoreStatus, problem: ExternalDatastoreError | None, now_ms: int) -> DatastoreInfo:
-    """Returns what one manager knows about etcd, and what is wrong with it."""
+    """Converts one manager's status of etcd to a `DatastoreInfo`, with findings about what is wrong.
+
+    The findings cover access, members, latency, space and TLS. `problem` is the error that currently keeps the manager
+    from using etcd, or None.
+    """
     info = DatastoreInfo(
         prefix=status.prefix,
         members=status.voters,
@@ -47,7 +51,7 @@ def describe(status: ExternalDatastoreStatus, problem: ExternalDatastoreError | 
     elif (broken := status.file_problem) is not None:
         what = f"the manager would not work after a restart: {broken.reason}"
         info.findings.add(subject="access", what=what, advice=broken.advice)
-    # If no endpoint is healthy, the problem has named them all.
+    # If no endpoint is healthy, the finding about access has already named them all.
     if not info.findings or not all(each.problem for each in info.endpoints):
         info.findings.extend(_members(info, status))
     info.findings.extend([*_space(info), *_security(info, now_ms)])

@@ -1,4 +1,7 @@
-"""Serves the calls about DNS zones and the external account. No response or error has their credentials."""
+"""Handles the API calls that configure ACME certificates: DNS zones and the external account binding.
+
+No response or error contains their credentials.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _SEE_HELP: Final = "see orch dns-zone create --help"
 
 
 async def set_zone(store: Store, orders: DnsOrders, request: SetDnsZoneRequest) -> None:
-    """Signs in at a zone's provider, and then stores the zone.
+    """Adds or replaces a DNS zone for ACME challenges, after testing its credentials at the DNS provider.
 
     Raises:
         InvalidArgument: the name, the provider or its options are not valid.
@@ -66,11 +69,11 @@ async def set_zone(store: Store, orders: DnsOrders, request: SetDnsZoneRequest) 
 
 
 async def remove_zone(store: Store, request: RemoveDnsZoneRequest) -> None:
-    """Removes a zone with its credentials.
+    """Removes a DNS zone and its credentials.
 
     Raises:
         NotFound: there is no such zone.
-        FailedPrecondition: routes use it.
+        FailedPrecondition: routes need the zone to renew their certificates, and `force` is not set.
     """
     what = "cannot remove the DNS zone"
 
@@ -89,7 +92,7 @@ async def remove_zone(store: Store, request: RemoveDnsZoneRequest) -> None:
 
 
 def list_zones(reader: StoreReader) -> list[DnsZoneSummary]:
-    """Returns the zones, ordered by name."""
+    """Returns a summary of each DNS zone, without its credentials, ordered by name."""
     hosts = _hosts_by_zone(reader)
     return [
         DnsZoneSummary(
@@ -115,7 +118,11 @@ def _hosts_by_zone(reader: StoreReader) -> defaultdict[str, list[str]]:
 
 
 async def set_external_account(store: Store, request: SetExternalAccountRequest) -> None:
-    """Stores or removes the binding (RFC 8555, section 7.3.4). Raises InvalidArgument if it is not valid."""
+    """Stores the ACME external account binding (RFC 8555, section 7.3.4), or removes it if it is empty.
+
+    Raises:
+        InvalidArgument: the key ID or the HMAC key is not valid.
+    """
     what = "cannot set the external account"
     if problem := external_account_problem(request.key_id, request.hmac_key):
         raise InvalidArgument(what, problem, EXTERNAL_ACCOUNT_ADVICE)
@@ -124,7 +131,8 @@ async def set_external_account(store: Store, request: SetExternalAccountRequest)
     def edit(transaction: Transaction, keys: IssuerKeys) -> None:
         cluster = copy_of(cluster_of(transaction))
         if request.key_id not in ("", cluster.acme_eab_id):
-            keys.acme_account_key_pem = b""  # a CA binds only a new account
+            # Discard the ACME account, because a CA applies a binding only when an account is created.
+            keys.acme_account_key_pem = b""
         cluster.acme_eab_id, keys.acme_eab_key = request.key_id, key
         transaction.update(cluster)
 

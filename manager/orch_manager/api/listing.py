@@ -21,26 +21,30 @@ from orch_rpc.batching import by_size
 from orch_rpc.errors import InvalidArgument, ResourceExhausted
 
 _TIME_DIGITS: Final = 19
-#: The name of a list, and the position of the last object that was sent.
+#: A page token: the random name of a listing, and the position of the last object that was sent.
 _TOKEN: Final = re.compile(r"([0-9a-f]{8}):([0-9]{19}.+)")
-#: How many lists keep their order between pages. Any other is sorted again.
+#: How many paginated listings have their sort order cached between pages. The others are sorted again.
 _OPEN_LISTS: Final = 8
-#: Distinguishes this process's revisions, because Raft indexes repeat after a restore and in another cluster.
+#: A random prefix for the list revisions that this process hands out. A Raft index alone would be ambiguous, because
+#: indexes repeat after a restore and in another cluster.
 _EPOCH: Final = secrets.token_hex(8)
 _REVISION: Final = re.compile(_EPOCH + r":([0-9]{1,19})")
 
 
 class Lister:
-    """Answers requests in the store's threads. A page token has a position, so any manager can serve the next page."""
+    """Answers `List` requests page by page, in the store's worker threads.
+
+    A page token contains the position of the last object that was sent, so any manager can serve the next page.
+    """
 
     def __init__(self, store: Store, census: Census) -> None:
         self._store = store
         self._census = census
-        #: The names and sorted positions of the latest lists with several pages.
+        #: The cache of sort orders: the name and the sorted positions of each recent listing with several pages.
         self._open: deque[tuple[str, list[str]]] = deque(maxlen=_OPEN_LISTS)
 
     def answer(self, request: ListRequest) -> ListResponse:
-        """Returns one page.
+        """Returns one page of the objects that match the request and that the caller may see.
 
         Raises:
             InvalidArgument: a filter or the page token is not valid.
@@ -64,7 +68,7 @@ class Lister:
         if not order:
             order = sorted(map(_position, self._select(request, kind, matches, response)))
         rest = (store.get(kind, order[at][_TIME_DIGITS:]) for at in range(bisect_right(order, after), len(order)))
-        # The request need not be the one that opened the list.
+        # Filter later pages again, because their request may differ from the one that the cached order was built for.
         items = (item for item in rest if item is not None and (not after or matches(item)))
         limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
         views = ((item, view_of(item, brief=request.brief)) for item in items)
@@ -85,14 +89,20 @@ class Lister:
         return response
 
     def _open_orders(self) -> dict[str, list[str]]:
-        return dict(self._open.copy())  # another thread may append meanwhile
+        return dict(self._open.copy())  # Copy the deque first, because another thread may append to it meanwhile.
 
     def _select(self, request: ListRequest, kind: Kind, matches: Predicate, into: ListResponse) -> list[StoreObject]:
-        """Returns the objects of all pages, and tells a client with a copy which ones to drop."""
+        """Returns the objects that a `List` request selects, across all of its pages.
+
+        For a client that keeps a cache (`changed_since`), it returns only the objects that have changed. It then also
+        writes to the response `into` either the IDs to drop from that cache, or the IDs of all objects that still
+        match.
+        """
         store = self._store
         revision = _REVISION.fullmatch(request.changed_since)
         since = int(revision[1]) if revision else -1
-        # A team member must not learn the IDs of others' objects, and sees a network once it is shared.
+        # Team members get no delta. It would reveal the IDs of other owners' objects, and would miss a network that has
+        # become visible by being shared.
         changes = None if current_call().caller.team else store.changes_since(since)
         if changes is not None:
             written = {change.object_id for change in changes if change.kind is kind}
@@ -108,7 +118,10 @@ class Lister:
 
 
 def view_of(item: StoreObject, *, brief: bool) -> Object:
-    """Returns the public view of an object; see `ListRequest.brief` for what a brief one omits."""
+    """Returns an object as the API shows it, with its secrets redacted.
+
+    With `brief`, the bulky fields of tasks and configs are also omitted; see `ListRequest.brief`.
+    """
     view = redacted(item)
     if not brief or not (view.HasField("task") or view.HasField("config")):
         return view
@@ -118,12 +131,15 @@ def view_of(item: StoreObject, *, brief: bool) -> Object:
         container = view.task.spec.container
         for name in ("env", "entrypoint", "args", "labels", "oci_annotations"):
             container.ClearField(name)
-    # A protobuf message does not release the memory of cleared fields until it is freed.
+    # Return a fresh copy, because a protobuf message keeps the memory of cleared fields until it is freed.
     return Object.FromString(view.SerializeToString())
 
 
 def _position(item: StoreObject) -> str:
-    """Returns a string, because sorting those holds the GIL for a fraction of the time that tuples need."""
+    """Returns an object's sort key in a listing: its zero-padded creation time, followed by its ID.
+
+    The key is a string because sorting strings holds the GIL for a fraction of the time that tuples need.
+    """
     return f"{item.meta.created_at_unix_ms:0{_TIME_DIGITS}}{item.id}"
 
 

@@ -1,4 +1,7 @@
-"""Decides what an answer says about the lines that it lacks."""
+"""Builds the notices in a log stream that tell the user about missing lines.
+
+Lines may be missing because a node does not answer, or because they have expired.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +20,24 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_rpc.errors import NotFound
 from orch_support.text import first_few
 
-#: What a node may give as the name of a service. Anything else could imitate the prefix of another node's line.
+#: The service names that are accepted from a node. With other characters, a name could imitate the prefix of another
+#: node's log line.
 PLAIN_NAME: Final = re.compile(rf"[\w.-]{{0,{defaults.CONTAINER_NAME_LENGTH}}}", re.ASCII)
 
 
 def node_notice(kind: LogNotice.ValueType, node: Node, problem: str) -> LogLine:
-    """Returns the notice for a node that does not answer."""
+    """Returns a notice for the log stream that reads "logs of node NAME", followed by `problem`."""
     name = node.description.hostname or node.id
     text = f"logs of node {name} {problem}"
     return LogLine(notice=kind, node_id=node.id, node_hostname=name, stream="orch", line=text.encode())
 
 
 def may_have_logs(node: Node, targets: LogTargets, options: LogsOptions, now_ms: int) -> bool:
-    """Returns whether to ask a node without any of the tasks. One that went down before the time in question is not."""
+    """Returns whether a node that has none of the current tasks should be asked for logs of earlier tasks.
+
+    A ready node is always asked. A node that is down is skipped if it went down before the period that the request
+    covers.
+    """
     if node.status.state == NODE_STATE_READY:
         return True
     created_ms = 0 if targets.unknown else min(targets.created_unix_ms, default=0)
@@ -37,7 +45,10 @@ def may_have_logs(node: Node, targets: LogTargets, options: LogsOptions, now_ms:
 
 
 class Summaries:
-    """Combines what the nodes have found, so that a caller is told each thing once."""
+    """Combines the summaries that nodes send for a logs request, so that the client gets each notice once.
+
+    A node's summary says which of the request's selectors have matched, and which services have expired lines.
+    """
 
     def __init__(self, targets: LogTargets, options: LogsOptions, node_ids: Iterable[str], now_ms: int) -> None:
         self._targets = targets
@@ -49,7 +60,10 @@ class Summaries:
         self._expired_ms = Counter[str]()
 
     def add(self, node: Node, summary: LogSummary | None) -> None:
-        """Takes a node's first answer. None means that it has failed."""
+        """Records a node's summary, or None if the call to the node has failed.
+
+        Only the first answer of each node counts.
+        """
         if node.id not in self._awaited:
             return
         self._awaited.remove(node.id)
@@ -62,18 +76,21 @@ class Summaries:
                 self.add_expiry(each.service_name, min(each.until_unix_ms, self._now_ms))
 
     def add_expiry(self, service_name: str, until_ms: int) -> None:
-        """Takes a node's report that the lines of a service have expired up to a time."""
+        """Records a node's report that the log lines of a service have expired up to the Unix time `until_ms`."""
         is_news = until_ms > max(self._options.since_unix_ms, self._expired_ms[service_name])
         if is_news and PLAIN_NAME.fullmatch(service_name):
             self._expired_ms[service_name] = until_ms
-        if len(self._expired_ms) > 2 * defaults.LOG_EXPIRY_NOTICES:  # a node can invent names without end
+        # Limit the table, because a compromised node can invent any number of names.
+        if len(self._expired_ms) > 2 * defaults.LOG_EXPIRY_NOTICES:
             self._expired_ms = Counter(dict(self._expired_ms.most_common(defaults.LOG_EXPIRY_NOTICES)))
 
     def take(self) -> list[LogLine]:
-        """Returns the notices of expired lines, once all nodes have answered.
+        """Returns and clears the pending notices about expired log lines.
+
+        The list is empty until all nodes have answered or failed.
 
         Raises:
-            NotFound: neither the cluster nor a node knows a target.
+            NotFound: neither the cluster's state nor any node knows one of the request's targets.
         """
         if self._awaited:
             return []
@@ -90,7 +107,7 @@ class Summaries:
 
 
 def _expiry_notice(service_name: str, until_ms: int) -> LogLine:
-    # It is rounded up, so that it works as the --since of a complete answer.
+    # The time is rounded up, so that passing it to --since gives logs without a gap.
     when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(until_ms // 1000 + 1))
     text = f"some lines of {service_name} from before {when} have expired"
     return LogLine(

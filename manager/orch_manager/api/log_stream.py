@@ -1,4 +1,4 @@
-"""Answers a logs request with the lines of all nodes, in approximate time order."""
+"""Serves a logs request by merging the lines from all nodes, in approximate time order."""
 
 from __future__ import annotations
 
@@ -29,27 +29,30 @@ from orch_support.clock import now_unix_ms
 #: The number of log batches buffered for a slow client. A compromised node can make each as large as a message.
 _QUEUE_BATCHES: Final = 4
 _LINES_PER_ITERATION: Final = 4000
-#: How many of the nodes that have none of the tasks are asked at once.
+#: How many nodes without any of the current tasks are searched concurrently for logs of earlier tasks.
 _OTHER_NODES: Final = 64
-#: The shortest time between two checks for new tasks, or for a node, while following logs.
+#: While following logs: the shortest time between two checks for new tasks, or for a node to reconnect.
 _POLL_S: Final = 0.5
 
 
 @dataclass(slots=True)
 class _Source:
-    """A call to a node, which is repeated after an outage."""
+    """The state of reading logs from one node. Its call is repeated from `cursor` after an outage."""
 
     node: Node
     call: LogsCall
     cursor: LogCursor
-    #: The call's tasks, and the earlier ones whose lines the node has sent.
+    #: The IDs of the tasks in the call, and of the earlier tasks whose lines the node has sent.
     task_ids: set[str] = field(default_factory=set)
-    #: Whether the caller knows of the current outage.
+    #: Whether the client has already been told about the node's current outage.
     is_noted: bool = False
 
 
 class LogStream:
-    """The answer to one request. An unreachable node produces a notice instead of an error."""
+    """Streams the logs for one request, by reading from each relevant node and merging the lines by time.
+
+    An unreachable node produces a notice in the stream instead of an error.
+    """
 
     def __init__(self, store: Store, broker: RelayBroker, targets: LogTargets, options: LogsOptions) -> None:
         self._store = store
@@ -57,9 +60,10 @@ class LogStream:
         self._targets = targets
         self._options = options
         self._term = store.datastore.status().term
-        #: Holds the lines of nodes, the ID of each node whose stream has ended, and None when there may be new tasks.
+        #: The input of `batches`. An item is a node's ID with some of its lines, only the ID when that node's stream
+        #: has ended, or None when there may be new tasks or a new leader.
         self._queue = asyncio.Queue[tuple[str, list[LogLine]] | str | None](maxsize=_QUEUE_BATCHES)
-        # A node with many logs may take seconds to find its first match.
+        # A search waits longer for slow nodes, because a node with many logs may take seconds to find its first match.
         is_search = bool(options.grep) and not options.follow
         self._merger = LineMerger(window_s=defaults.LOG_SILENCE_MS / 1000 if is_search else WINDOW_S)
         self._jobs: set[asyncio.Task[None]] = set()
@@ -72,7 +76,11 @@ class LogStream:
         self._summaries = Summaries(targets, options, self._first_tasks, now_unix_ms())
 
     async def batches(self) -> AsyncGenerator[LogLines]:
-        """Yields the lines. Following a service or stack includes tasks created later, until it is removed."""
+        """Yields the merged log lines and notices in batches.
+
+        When a service or stack is followed, the stream includes tasks that are created later, and lasts until the
+        service or stack is removed.
+        """
 
         async def report_changes() -> None:
             while not signal.closed:
@@ -86,7 +94,7 @@ class LogStream:
 
         signal = self._store.signal(Task, Service, Stack)
         try:
-            self._summaries.take()  # There may be no node to ask.
+            self._summaries.take()  # If there is no node to ask, this raises NotFound for an unknown target at once.
             self._start_readers(self._first_tasks, self._options, self._targets.selectors)
             if self._options.follow:
                 self._start(report_changes())
@@ -139,7 +147,10 @@ class LogStream:
             self._start(self._read_tasks(source) if task_ids else self._read_earlier_tasks(source))
 
     async def _read_earlier_tasks(self, source: _Source) -> None:
-        """Queues the lines of a node that has none of the tasks, and then its ID."""
+        """Queues the logs of earlier tasks from a node that has none of the current tasks.
+
+        Finally it queues the node's ID, which marks the end of that node's stream.
+        """
         async with self._other_nodes:
             error = await self._call(source)
         if error.message and asks_for_history(self._options):
@@ -148,9 +159,12 @@ class LogStream:
         await self._queue.put(source.node.id)
 
     async def _read_tasks(self, source: _Source) -> None:
-        """Queues a node's lines, and then its ID. Followed logs resume when the node returns from an outage."""
+        """Queues the log lines of a node's tasks, and then the node's ID to mark the end of its stream.
+
+        If the logs are followed, reading resumes when the node returns from an outage.
+        """
         node_id = source.node.id
-        # After an election the caller may reconnect before the node does.
+        # After an election, the client may reconnect to the new leader before the node does.
         if self._options.follow and self._broker.is_awaited(node_id):
             await self._note(source, "are delayed until it reconnects")
             while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
@@ -174,7 +188,7 @@ class LogStream:
         await self._queue.put((source.node.id, [node_notice(kind, source.node, problem)]))
 
     async def _call(self, source: _Source) -> CallError:
-        """Queues the lines of one call, and returns its error. That is empty after a success."""
+        """Makes one logs call to a node and queues its lines. Returns the call's error, which is empty on success."""
         source.call.options.CopyFrom(source.cursor.next_request().options)
         now_s = asyncio.get_running_loop().time
         error = CallError()
@@ -198,7 +212,7 @@ class LogStream:
         return error
 
     async def _receive(self, source: _Source, batch: LogLines) -> bool:
-        """Queues the lines of a batch, and returns whether it had any."""
+        """Validates and queues one batch of log lines from a node. Returns whether any line was queued."""
         if batch.HasField("summary"):
             self._summaries.add(source.node, batch.summary)
             await self._queue.put((source.node.id, []))
@@ -212,7 +226,7 @@ class LogStream:
                     await self._queue.put((source.node.id, []))
                 else:
                     lines.append(line)
-            if self._options.follow:  # a resumed stream repeats some lines
+            if self._options.follow:  # Drop duplicates, because a resumed stream repeats some lines.
                 lines = list(filter(source.cursor.advance, lines))
             if lines:
                 has_lines = True
@@ -221,13 +235,16 @@ class LogStream:
         return has_lines
 
     def _checked(self, source: _Source, lines: Iterable[LogLine]) -> Iterator[LogLine]:
-        """Yields the lines that a node may send. It can speak neither for another node nor for the manager."""
+        """Yields the valid log lines from a node, stamped with that node's ID and host name.
+
+        Other lines are dropped, so that a compromised node cannot impersonate another node or the manager.
+        """
         node_id = source.node.id
         hostname = source.node.description.hostname
         for line in lines:
             if line.notice or line.stream not in ("stdout", "stderr", "orch"):
                 continue
-            # What follows a newline would be shown without the node's name.
+            # Text after an embedded newline would be shown without the node's name, so it could forge a line.
             if line.line.find(b"\n", 0, -1) >= 0 or not PLAIN_NAME.fullmatch(line.service_name):
                 continue
             if line.task_id not in source.task_ids:
@@ -238,7 +255,8 @@ class LogStream:
             line.node_hostname = hostname
             if line.stream == "orch":
                 line.line = f"node {hostname or node_id}: ".encode() + line.line
-            # A part of a message keeps all of it in memory, and the limits count only the text.
+            # Copy the line, because a reference to it would keep the whole batch in memory, while the buffer limits
+            # count only its text.
             line.DiscardUnknownFields()
             detached = LogLine()
             detached.CopyFrom(line)
@@ -249,7 +267,11 @@ class LogStream:
         return bool(source.call.selectors) and has_room and is_task_id(task_id) and task_id not in self._targets.taken
 
     def _may_return(self, source: _Source) -> bool:
-        """Returns whether to wait for a node. A stream of single tasks ends when their node is marked down."""
+        """Returns whether a followed log stream should wait for an unreachable node to reconnect.
+
+        It waits only while the node and at least one of the requested tasks exist. A stream of individual tasks, unlike
+        that of a service or stack, also ends when their node is marked down.
+        """
         node = self._store.get(Node, source.node.id)
         if node is None or not any(self._store.get(Task, task_id) for task_id in source.call.task_ids):
             return False
@@ -257,7 +279,10 @@ class LogStream:
 
 
 def _patience_s(call: LogsCall, since_last_line_s: float) -> float | None:
-    """Returns how long to wait for a node's next batch. Followed tasks may be silent for any time."""
+    """Returns the timeout in seconds for a node's next batch of log lines.
+
+    The result is None when tasks are followed, because they may be silent for any length of time.
+    """
     if call.options.follow and call.task_ids:
         return None
     left_s = defaults.LOG_SEARCH_MS / 1000 - since_last_line_s

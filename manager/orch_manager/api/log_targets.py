@@ -1,4 +1,7 @@
-"""Resolves a logs request to tasks, and to selectors with which nodes find the logs of earlier ones."""
+"""Resolves the names in a logs request to current tasks, and to selectors for the logs of earlier tasks.
+
+The store no longer has those earlier tasks, so the nodes match the selectors against the logs that they keep.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +25,17 @@ from orch_rpc.errors import InvalidArgument, NotFound
 
 
 class LogTargets:
-    """The targets of a logs request, among what the current caller may read.
+    """The tasks and log selectors that a logs request refers to, limited to what the caller may read.
 
-    A name includes the earlier services with that name. Following does not include later ones.
-    A name that no service or task has may be that of a stack.
+    A service's name also selects the logs of earlier services with that name, but following does not pick up a later
+    service with that name. A name that matches no service or task is tried as the name of a stack.
 
     Args:
         reader: the cluster state.
         request: names a stack, services or tasks.
 
     Raises:
-        InvalidArgument: a target is missing or ambiguous.
+        InvalidArgument: the request has no target, or a target is ambiguous.
     """
 
     def __init__(self, reader: StoreReader, request: LogsRequest) -> None:
@@ -40,17 +43,19 @@ class LogTargets:
             raise InvalidArgument("cannot show logs", "no service, task or stack was specified", "run orch logs NAME")
         self._reader = reader
         self._follow = request.options.follow
-        #: Limits every selector that does not have the ID of a service that the caller may read.
+        #: The identity of the caller's team, or "" if there is none. It restricts every selector to that team's logs,
+        #: except those with the ID of a service that the caller may read.
         self._owner = team_identity(all_teams(reader), current_call().caller.team)
         self._stack_ids: set[str] = set()
         self._service_ids: set[str] = set()
         self._task_ids: set[str] = set()
-        #: The tasks that `take` has returned.
+        #: The IDs of the tasks that `take` has returned.
         self.taken: set[str] = set()
         self.selectors: list[LogSelector] = []
-        #: For each target that only nodes can know: the positions of its selectors, and the error if none matches.
+        #: For each target that is not in the store, so that only nodes can know it: the indexes of its entries in
+        #: `selectors`, and the error to raise if no node matches any of them.
         self.unknown: list[tuple[range, NotFound]] = []
-        #: When each of the stacks and services behind the selectors was created.
+        #: The creation times of the stacks and services that the selectors refer to.
         self.created_unix_ms: list[int] = []
         if request.stack:
             self._add_stack(request.stack)
@@ -79,7 +84,7 @@ class LogTargets:
     def _add_target(self, target: str) -> None:
         service_id, tasks = find_target(self._reader, target)
         if tasks and is_standalone(tasks[0]):
-            # The runs of a container share one log, so one of them is read.
+            # All runs of a standalone container share one log, so only one of its tasks is read.
             runs = self._reader.find(Task, service_id=tasks[0].service_id)
             run = task_states.last_placed(tasks) or task_states.last_placed(runs) or tasks[0]
             self._task_ids.add(run.id)
@@ -102,7 +107,10 @@ class LogTargets:
         return [by_id, LogSelector(service_name=name_of(service), slot=slot, id_prefix=id_prefix, owner=self._owner)]
 
     def _guesses(self, target: str) -> list[LogSelector]:
-        """Returns the selectors for what no longer exists: an ID, ``SERVICE``, ``SERVICE.SLOT`` or a task's name."""
+        """Returns a log selector for each possible meaning of a target that is not in the store.
+
+        The target may be an ID, ``SERVICE``, ``SERVICE.SLOT`` or the name of a task that no longer exists.
+        """
         guesses = [LogSelector(service_name=target, owner=self._owner)]
         if may_be_id(target):
             guesses.append(LogSelector(id_prefix=target, owner=self._owner))
@@ -116,14 +124,18 @@ class LogTargets:
         return guesses
 
     def _global_task(self, target: str) -> TaskName | None:
-        """Reads ``SERVICE.NODE`` or ``SERVICE.NODE.ID``, with the host name or a short ID of a node."""
+        """Parses ``SERVICE.NODE`` or ``SERVICE.NODE.ID`` as the name of a global service's task.
+
+        NODE is a host name or a short node ID. Returns None if no part of the target names a node.
+        """
         for name, rest in splits(target):
             head, _, last = rest.rpartition(".")
             readings = [(rest, ""), (head, last)] if may_be_id(last) else [(rest, "")]
             for reference, id_prefix in readings:
                 with suppress(NotFound, InvalidArgument):
                     node = resolve(self._reader, Node, reference)
-                    # The end of a service's name, as in `web.a`, may happen to start a node's ID.
+                    # Ignore very short ID prefixes: the end of a service's name, as in `web.a`, may happen to match
+                    # one.
                     if len(reference) >= SHORTEST_PREFIX or not node.id.startswith(reference):
                         return TaskName(name, node.id, id_prefix)
         return None
@@ -134,14 +146,14 @@ class LogTargets:
         self.unknown.append((range(start, len(self.selectors)), error))
 
     def take(self) -> list[Task]:
-        """Returns the tasks that have become readable since the last call."""
+        """Returns the selected tasks whose logs have become readable since the last call."""
         new = [task for task in self._untaken() if self._is_readable(task)]
         self.taken.update(task.id for task in new)
         return new
 
     @property
     def may_grow(self) -> bool:
-        """Whether a later `take` may return more tasks."""
+        """Whether a later `take` may return more tasks. This is only possible while logs are followed."""
         if not self._follow:
             return False
         if any(self._reader.get(Stack, stack_id) is not None for stack_id in self._stack_ids):

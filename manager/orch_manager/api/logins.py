@@ -1,4 +1,4 @@
-"""Serves the calls that store, list and remove registry logins. No response holds credentials."""
+"""Handles the API calls that store, list and remove registry logins. No response contains credentials."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from orch_rpc.errors import InvalidArgument, NotFound
 
 
 def check_logins(logins: Iterable[RegistryLogin], what: str) -> None:
-    """Raises InvalidArgument unless each login has a registry and credentials."""
+    """Validates registry logins. Raises InvalidArgument unless each has a registry host and credentials."""
     for login in logins:
         is_host = login.registry and "/" not in login.registry and login.registry.isprintable()
         if not is_host:
@@ -31,7 +31,7 @@ def check_logins(logins: Iterable[RegistryLogin], what: str) -> None:
 
 
 async def set_login(store: Store, login: RegistryLogin) -> None:
-    """Stores a login for the whole cluster. Raises InvalidArgument if it is not valid."""
+    """Stores a registry login for the whole cluster. Raises InvalidArgument if it is not valid."""
     what = "cannot store the login"
     check_logins([login], what)
     with translate_errors(what):
@@ -39,7 +39,10 @@ async def set_login(store: Store, login: RegistryLogin) -> None:
 
 
 def list_logins(reader: StoreReader) -> Iterator[LoginSummary]:
-    """Yields the logins that the caller may see. Members of a team do not see the cluster's."""
+    """Yields a summary, without credentials, of each registry login that the caller may see.
+
+    Members of a team do not see the cluster-wide logins.
+    """
     for login in reader.all(Login):
         owner = find_owner(reader, login.owner_id)
         if is_visible(reader, owner or login):
@@ -52,7 +55,11 @@ def list_logins(reader: StoreReader) -> Iterator[LoginSummary]:
 
 
 async def remove_login(store: Store, request: RemoveLoginRequest) -> None:
-    """Removes a login. Raises NotFound if it or its owner does not exist."""
+    """Removes a registry login of a stack, a service or the whole cluster.
+
+    Raises:
+        NotFound: the login, or the stack or service that it belongs to, does not exist.
+    """
     what = f"cannot log out of {request.registry}"
 
     def write(transaction: Transaction) -> None:

@@ -1,4 +1,4 @@
-"""Passes a user's short request on to nodes, and checks their answers."""
+"""Serves `Control.CallNodes`: forwards a user's non-streaming request to nodes, and filters their answers."""
 
 from __future__ import annotations
 
@@ -52,10 +52,12 @@ async def call_nodes(
 async def _recipients(store: Store, calls: NodeCallClient, request: CallNodesRequest, only: Node | None) -> list[Node]:
     nodes = [] if request.call.volume_list.only_recorded else await calls.nodes_to_call(only)
     if only is None and request.call.WhichOneof("call") in ("volume_prune", "disk_usage"):
-        nodes += calls.unattached_nodes()  # so that the user learns which ones were left out
+        # Call the disconnected nodes too, so that their errors tell the user which nodes were left out.
+        nodes += calls.unattached_nodes()
     if wanted := set(request.node_ids):
         nodes = [node for node in nodes if node.id in wanted]
-    if request.call.usage.detail == UsageCall.DETAIL_REQUESTS:  # other nodes could only invent them
+    # Only ingress nodes serve requests, so any counts from other nodes would be invented.
+    if request.call.usage.detail == UsageCall.DETAIL_REQUESTS:
         nodes = [node for node in nodes if is_ingress(store, node.id)]
     return nodes
 

@@ -1,4 +1,8 @@
-"""Guards the data of local volumes when a node is drained or removed, and names the jobs that a drain stops."""
+"""Protects the data in local volumes when a node is drained or removed.
+
+An operation that would cut services off from their data is refused unless it is forced. The module also writes the
+warnings about such data, and about the job runs that a drain stops.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +36,22 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, force: bool) -> list[str]:
-    """Marks the copies that a forced drain leaves behind. When it ends, restores those that nothing has replaced.
+    """Checks a change of a node's availability against its local volumes, and updates their copies' states.
 
-    A stopped service does not block a drain. Its data stays current, so its start waits for the node.
+    A forced drain marks the volume copies that it leaves behind as orphaned. When the drain ends, the orphaned copies
+    become current again, unless another copy has replaced them.
+
+    A stopped service does not block a drain. Its copy stays current, so the service waits for the node when it is
+    started.
 
     Args:
         transaction: the write that changes the node.
         node: the node with its old spec.
         spec: the new spec.
-        force: tasks may leave their data behind.
+        force: allow the drain even if tasks leave their data behind.
 
     Returns:
-        Warnings about the data that is left behind, and the runs of jobs that are stopped.
+        Warnings about the data that is left behind, and about the job runs that are stopped.
 
     Raises:
         FailedPrecondition: tasks would leave data behind and `force` is not set.
@@ -66,7 +74,8 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
             f"{_stop_commands(transaction, unstopped)}; to leave the data behind, repeat with --force",
         )
     left = {volume for names in displaced.values() for volume in names}
-    # A service that waits for a protected volume keeps its other volumes too.
+    # A volume with a backup or standby never starts empty, so its service waits for the node. None of that service's
+    # volumes are orphaned.
     for names in dependents.values():
         if any(is_volume_protected(transaction, volume) for volume in names):
             left -= names
@@ -91,7 +100,10 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
 
 
 def _stop_commands(reader: StoreReader, services: Iterable[Service]) -> str:
-    """Returns the commands that stop services. One outside a stack can only be scaled to 0."""
+    """Returns the `orch` commands that stop the given services, as text for an error's advice.
+
+    A service outside a stack cannot be stopped, so its command scales it to 0.
+    """
     arguments: defaultdict[str, list[str]] = defaultdict(list)
     for service in services:
         name = name_of(service)
@@ -112,7 +124,7 @@ def _restore_copies(transaction: Transaction, node: Node) -> None:
 
 
 def _stopped_runs(reader: StoreReader, node: Node) -> Iterator[str]:
-    """Yields a warning for each task of a job that may have started on a node."""
+    """Yields a warning for each job run that draining a node would interrupt."""
     for task in filter(is_active, reader.find(Task, node_id=node.id)):
         is_job_attempt = task.HasField("job_iteration") and not task.is_provisional
         if not is_job_attempt or task_states.is_stopped(task):
@@ -125,15 +137,18 @@ def _stopped_runs(reader: StoreReader, node: Node) -> Iterator[str]:
 
 
 def lost_volumes(reader: StoreReader, node: Node) -> set[str]:
-    """Returns the volumes that would be lost by removing a node."""
+    """Returns the names of the volumes that would be lost by removing a node."""
     return {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if is_lost_with_node(reader, copy)}
 
 
 def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool, rejoin: bool) -> list[str]:
-    """Returns warnings about the data that would be lost by removing a node. With `rejoin`, its volumes are not.
+    """Checks that a node can be removed without losing data, and returns warnings about what would be lost.
+
+    With `rejoin`, the node's volumes are kept for the host that joins under its name, so they do not count as lost.
 
     Raises:
-        FailedPrecondition: services or containers depend on that data and `force` is not set.
+        FailedPrecondition: `force` is not set, and the node has data that services depend on, the files of standalone
+            containers, or the last reachable standby of a volume.
     """
     copies = [] if rejoin else [copy for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT]
     lost = set() if rejoin else lost_volumes(reader, node)
@@ -176,12 +191,15 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
 
 
 def _with_standby(reader: StoreReader, node: Node, volumes: Iterable[str]) -> list[str]:
-    """Returns those of a node's volumes that have a standby."""
+    """Returns the sorted names of those `volumes` whose copy on `node` has a standby."""
     return [name for name in sorted(volumes) if has_standby(reader, copy_on(reader, name, node.id) or VolumeCopy())]
 
 
 def _last_standbys(reader: StoreReader, node: Node) -> list[str]:
-    """Lists the volumes of which nothing but the standby on a node is within reach. Any other standby is replaced."""
+    """Returns the names of the volumes whose only reachable data is their standby on `node`.
+
+    These are the volumes whose own node is down or removed. For any other volume, a lost standby is simply replaced.
+    """
     copies = (copy for copy in reader.find(VolumeCopy, btrfs=True) if copy.state in (CURRENT, LOST))
     sent = (copy for copy in copies if copy.standby.node_id == node.id and copy.standby.snapshot_id)
     return sorted(copy.volume for copy in sent if not task_states.node_is_up(reader.get(Node, copy.node_id)))
@@ -194,9 +212,11 @@ def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyStat
 
 
 def _cut_off(reader: StoreReader, node: Node, *, for_good: bool) -> dict[str, set[str]]:
-    """Returns the volumes that services cannot reach without a node, by service name.
+    """Returns the services that would lose access to their data without `node`.
 
-    With `for_good`, containers count too, and so do replicas that only a later request would start.
+    The result maps each service's name to the names of its volumes on that node. `for_good` means that the node is
+    removed rather than drained. Standalone containers then count too, and so do replicas that only a later request
+    would start.
     """
     current = {copy.volume for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT}
     found: dict[str, set[str]] = {}

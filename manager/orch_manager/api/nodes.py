@@ -1,4 +1,4 @@
-"""Rules for updating and removing nodes without losing quorum."""
+"""The rules for updating and removing nodes, which above all protect the managers' quorum."""
 
 from __future__ import annotations
 
@@ -39,12 +39,15 @@ class NodeRules:
         self._changes = changes
 
     def check_update(self, reader: StoreReader, node: Node, spec: Any, what: str) -> None:
-        """Validates a node spec and fills in a missing role or name. A new name also renames `node`.
+        """Validates a node's new spec, and fills in a missing role or name from the stored node.
+
+        If the spec has a new name, the host name in `node` is changed too.
 
         Raises:
             InvalidArgument: the role or name is not valid.
             PermissionDenied: the name belongs to another node.
-            FailedPrecondition: the remaining managers would lose quorum, or the node is too old to be one.
+            FailedPrecondition: a demotion would cost the managers their quorum, or the node's version of orch is too
+                old for a promotion.
         """
         name = spec.annotations.name = spec.annotations.name or node.spec.annotations.name
         if name != node.spec.annotations.name:
@@ -56,7 +59,7 @@ class NodeRules:
             spec.desired_role = node.spec.desired_role or node.role
         if spec.desired_role not in (NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER):
             raise InvalidArgument(what, "the role must be manager or worker")
-        # A node that has never connected is checked when it asks to join the managers.
+        # A node that has never connected has no version yet. It is checked when it asks to join the managers.
         version = node.description.engine.version
         is_promoted = spec.desired_role == NodeRole.NODE_ROLE_MANAGER and not should_be_manager(node)
         if is_promoted and version:
@@ -67,7 +70,10 @@ class NodeRules:
                 raise FailedPrecondition(what, reason, _QUORUM_ADVICE)
 
     def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
-        """Returns warnings about the number of managers and the CA key, if this change affected a manager."""
+        """Returns warnings about the number of managers and the CA key after a node has changed its role.
+
+        `after` is None if the node was removed. The list is empty unless a manager was added or lost.
+        """
         if should_be_manager(before) == should_be_manager(after):
             return []
         is_promoted = should_be_manager(after)
@@ -86,7 +92,9 @@ class NodeRules:
             raise FailedPrecondition(what, refusal, _QUORUM_ADVICE)
 
     async def remove_from_raft(self, reader: StoreReader, node: Node, request: RemoveRequest, what: str) -> None:
-        """Removes a node from Raft, if it is a member, before the node itself is removed.
+        """Checks that a node may be removed, and removes it from the Raft membership if it is a member.
+
+        The caller then deletes the node from the store.
 
         Raises:
             FailedPrecondition: the node cannot be removed now.
@@ -103,18 +111,19 @@ class NodeRules:
 
 
 def check_still_down(node: Node, request: RemoveRequest, what: str) -> None:
-    """Raises `FailedPrecondition` if a removal is meant for a dead node, and the node is up."""
+    """Raises `FailedPrecondition` if a request to remove a node has `if_down` set, but the node is up."""
     if request.if_down and task_states.node_is_up(node):
         raise FailedPrecondition(what, "it is not down", "if it has come back, it needs no repair")
 
 
 def keep_for_rejoin(transaction: Transaction, node: Node, what: str) -> None:
-    """Revokes a node's certificate, and lets the next host that joins under its name take its place.
+    """Revokes a node's certificate, but keeps the node for the next host that joins under its name.
 
-    It also replaces the workers' token. Whoever has the old one could try that name until the labels are theirs.
+    This implements `orch node rm --rejoin`. It also rotates the workers' join token, because anyone with the old token
+    could otherwise keep trying that name, and so obtain the node's labels.
 
     Raises:
-        FailedPrecondition: it is a manager, or is not down.
+        FailedPrecondition: the node is a manager, or is not down.
     """
     if problem := removal_problem(node, force=False):
         raise FailedPrecondition(what, problem[0], "--rejoin needs a worker that is down: demote it, and let it leave")

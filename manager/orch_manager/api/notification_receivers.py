@@ -1,4 +1,7 @@
-"""Serves the calls that add, list, remove and test the receivers of notifications. No error quotes a URL."""
+"""Handles the API calls that add, list, remove and test the receivers of notifications.
+
+No error quotes a receiver's URL, because the URL may contain a secret.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound, ResourceEx
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9]{0,31})://[^\0-\x1f]*")
 _WEB: Final = ("http", "https")
-#: Other schemes may have a token or a secret topic in the place of the host.
+#: The URL schemes whose host may be shown. Other schemes may have a token or a secret topic in the place of the host.
 _SCHEMES_WITH_HOST: Final = (*_WEB, "json", "jsons", "form", "forms", "xml", "xmls", "mailto", "mailtos")
 _ADD: Final = "cannot add the receiver"
 _URL_ADVICE: Final = (
@@ -33,7 +36,7 @@ _URL_ADVICE: Final = (
 
 
 class ReceiverApi:
-    """The handler for requests about receivers. It runs on the leader."""
+    """Handles requests about the receivers of notifications, such as webhooks. It runs on the leader."""
 
     def __init__(self, store: Store, notifier: Notifier, ids: IdSource) -> None:
         self._store = store
@@ -41,11 +44,13 @@ class ReceiverApi:
         self._ids = ids
 
     async def add(self, request: AddReceiverRequest) -> Receiver:
-        """Checks a URL without contacting it, and stores it.
+        """Adds a notification receiver, after validating its URL without contacting it.
+
+        The call is idempotent: repeating a request returns the existing receiver.
 
         Raises:
-            InvalidArgument: the URL, the name or a limit is not valid.
-            AlreadyExists: the name is taken, or the URL was added in another way.
+            InvalidArgument: the URL, the name or a filter is not valid.
+            AlreadyExists: the name is taken, or the URL was already added with another name or other options.
             ResourceExhausted: there are too many receivers.
         """
         _check_options(request)
@@ -96,7 +101,11 @@ class ReceiverApi:
             return await self._store.update(write, reason="add receiver")
 
     async def remove(self, name: str) -> Receiver:
-        """Removes a receiver, by its name or URL. Raises NotFound if there is none."""
+        """Removes the notification receiver with the given name or URL, and returns it.
+
+        Raises:
+            NotFound: there is no such receiver.
+        """
         what = "cannot remove the receiver"
 
         def write(transaction: Transaction) -> Receiver:
@@ -115,7 +124,11 @@ class ReceiverApi:
             return await self._store.update(write, reason="remove receiver")
 
     async def test(self, name: str) -> list[Receiver]:
-        """Tests one receiver, or all if `name` is empty. Raises NotFound if there is none."""
+        """Sends a test notification to one receiver, or to all receivers if `name` is empty.
+
+        Returns the tested receivers with the results of their last deliveries. Raises NotFound if there is no such
+        receiver.
+        """
         what = "cannot send a test message"
         stored = self._notifier.stored()
         if not stored.receivers:
@@ -126,7 +139,7 @@ class ReceiverApi:
         return [each for each in self.described() if each.id in chosen]
 
     def described(self) -> list[Receiver]:
-        """Returns the receivers with their last results."""
+        """Returns the notification receivers, each with its last delivery and the length of its queue."""
         described = []
         for each in self._notifier.stored().receivers:
             last = self._notifier.record.deliveries.get(each.id)
@@ -157,7 +170,11 @@ def _find(stored: Notifications, name: str, what: str) -> Receiver:
 
 
 def _scheme_and_mask(url: str) -> tuple[str, str]:
-    """Returns a URL's scheme, and the URL with at most its domain. Even a subdomain can be a token."""
+    """Returns the scheme of a receiver's URL, and a masked form of the URL that is safe to show.
+
+    The masked form shows at most the scheme and the domain, because even a subdomain can be a token. Raises
+    InvalidArgument if the URL is not valid.
+    """
     match = _URL.fullmatch(url)
     if match is None:
         raise InvalidArgument(_ADD, "this is not a valid URL", _URL_ADVICE)
@@ -165,10 +182,10 @@ def _scheme_and_mask(url: str) -> tuple[str, str]:
     host = ""
     try:
         parts = urlsplit(url)
-        # An unescaped / in a password makes the user look like the host.
+        # An unescaped / in a password makes the user name look like the host.
         may_be_user = scheme not in _WEB and "@" in parts.path + parts.fragment
         if scheme in _SCHEMES_WITH_HOST and not may_be_user:
-            _ = parts.port  # reading the port checks it
+            _ = parts.port  # Reading the port raises ValueError if it is not valid.
             host = parts.hostname or ""
     except ValueError:
         host = ""

@@ -1,4 +1,7 @@
-"""Checks the requests that change individual objects. `what` begins the message of each error."""
+"""Validates the requests that change individual objects.
+
+The parameter `what` is the first part of each error message, such as "cannot update service web".
+"""
 
 from __future__ import annotations
 
@@ -28,15 +31,20 @@ _CHECKS: Final[dict[str, Any]] = {
 
 
 def check_version(item: StoreObject, version_index: int, what: str) -> None:
-    """Refuses a write to an object that has changed since the version in the request, if it has one."""
+    """Raises `OutOfDate` if an object is no longer at `version_index` (optimistic concurrency control).
+
+    A `version_index` of 0 skips the check.
+    """
     if version_index and item.meta.version_index != version_index:
         raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
 
 
 def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
-    """Returns whether two copies of a service differ at most in rollout status, certificates, idleness and autoscaling.
+    """Returns whether two copies of a service are equal, apart from the fields that the leader maintains.
 
-    Those can change more often than an update can resolve its image, so they must not make it out of date.
+    Those fields are the rollout status, certificates, idleness and autoscaling. They can change in less time than an
+    update needs to resolve its image, so they must not make the update fail as out of date. The result is False for
+    objects other than services.
     """
     if not isinstance(old, Service) or not isinstance(new, Service):
         return False
@@ -44,23 +52,24 @@ def has_same_settings(old: StoreObject, new: StoreObject) -> bool:
     for service in (old, new):
         for name in (*RECORD_FIELDS, "meta", "idle_since_unix_ms", "autoscale"):
             service.ClearField(name)
-        # The count is the autoscaler's, unless a user has set it to 0.
+        # Ignore the replica count, which the autoscaler controls, unless a user has set it to 0.
         if service.spec.HasField("autoscale") and service.spec.mode.replicated.replicas:
             service.spec.mode.replicated.replicas = 1
     return old == new
 
 
 def check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
-    """Refuses the name of a service that is still being removed."""
+    """Raises `AlreadyExists` if a service with the spec's name is still being removed."""
     if any(other.pending_delete for other in reader.find(Service, name=spec.annotations.name)):
         raise AlreadyExists(what, "a service with this name is being removed", "wait until its tasks stop")
 
 
 def check_spec(label: str, spec: Any, what: str, *, is_update: bool = False) -> None:
-    """Refuses a spec that is too large or not valid. `label` is its kind."""
+    """Raises `InvalidArgument` if a spec is too large or not valid. `label` is its kind, such as "service"."""
     check = _CHECKS[label]
     if is_update and label == "secret":
-        check = partial(validation.secret, needs_content=False)  # only its labels can change
+        # Only a secret's labels can change, so an update needs no content.
+        check = partial(validation.secret, needs_content=False)
     problems = list(spec_size_problems(spec))
     if not problems:
         problems = list(islice(check(spec), validation.MAX_PROBLEMS))

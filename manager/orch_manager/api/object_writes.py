@@ -1,6 +1,6 @@
-"""The rules for each kind of object when a transaction creates, changes or removes one.
+"""The rules that apply to each kind of object inside the transaction that creates, changes or removes it.
 
-`service_changes` has those for changing a service. `what` begins the message of each error.
+The rules for changing a service are in `service_changes`. The parameter `what` is the first part of each error message.
 """
 
 from __future__ import annotations
@@ -56,10 +56,13 @@ def admit_new(
     membership: StackMembership,
     clock: Clock,
 ) -> StoreObject:
-    """Checks a new object against the cluster state and returns it. The caller stores it."""
+    """Builds a new object from its spec, runs the admission checks against the cluster's state, and returns it.
+
+    The caller stores the object.
+    """
     item: StoreObject
     team = owner_of_new(transaction, kind, spec)
-    # An object that only waits for the last task that uses it to stop gives up its name.
+    # A removed object that only waits for its last task to stop is renamed, so that its name can be reused.
     for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
         transaction.update(pruning.renamed(removed))
     if kind is not Service:
@@ -91,7 +94,11 @@ def admit_new(
 def replace_spec(
     transaction: Transaction, item: Any, spec: Any, what: str, *, membership: StackMembership, nodes: NodeRules
 ) -> None:
-    """Writes the new spec of anything but a service."""
+    """Validates and writes the new spec of an existing object of any kind other than a service.
+
+    `item` is the transaction's editable copy of the object. Raises InvalidArgument if the spec changes an immutable
+    field.
+    """
     if isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
         raise InvalidArgument(what, "its content cannot change, only its labels", "create a new one with another name")
     if isinstance(item, Network) and without_labels(item.spec) != without_labels(spec):
@@ -131,7 +138,14 @@ def write_removal(
     membership: StackMembership,
     origin: RequestOrigin,
 ) -> list[str]:
-    """Removes an object or marks it for removal. Returns any warnings."""
+    """Deletes an object in a transaction, or marks it for deletion. Returns any warnings.
+
+    A service is only marked, and so is a network, secret or config that is still used by services that are being
+    removed.
+
+    Raises:
+        FailedPrecondition: the object is in use, or cannot be removed this way.
+    """
     found: list[str] = []
     if isinstance(item, Task) and request.container_only:
         remove_container(transaction, item)
@@ -139,7 +153,8 @@ def write_removal(
     if isinstance(item, Node) and request.rejoin:
         keep_for_rejoin(transaction, item, what)
         return found
-    if isinstance(item, Node) and not should_be_manager(item):  # a manager has left Raft by now
+    # A manager is not checked again, because it has already been removed from Raft.
+    if isinstance(item, Node) and not should_be_manager(item):
         check_still_down(item, request, what)
     reason = removal_obstacle(transaction, item, force=request.force)
     if reason:

@@ -1,4 +1,4 @@
-"""Creates, updates and removes individual objects.
+"""Handles the API calls that create, update, scale and remove individual objects.
 
 Each request is checked, written in one transaction and logged. `service_preparation` asks the nodes about a service
 before that transaction, and `object_writes` has the rules that apply inside it.
@@ -92,7 +92,7 @@ _PLANNED_SERVICE_VERBS: Final = (
 
 @dataclass(slots=True)
 class _Update:
-    """An `UpdateRequest` on its way to a transaction."""
+    """An `UpdateRequest`, together with what is gathered for it before its transaction runs."""
 
     request: UpdateRequest
     verb: UpdateVerb
@@ -101,9 +101,9 @@ class _Update:
     #: The first part of error messages.
     what: str
     author: str
-    #: The checked spec of a plain update.
+    #: The validated new spec, if the verb is UPDATE. Otherwise None.
     spec: Any = None
-    #: What those checks have found.
+    #: The warnings from preparing that spec.
     warnings: list[str] = field(default_factory=list)
 
 
@@ -186,7 +186,10 @@ class ObjectApi:
             )
 
     def _stored_version(self, written: StoreObject) -> StoreObject:
-        """Returns the stored version of an object that was just written. It may have changed again since."""
+        """Returns an object that was just written, as the store has it now. It may have changed again since.
+
+        If the object has already been removed, `written` is returned with a version index of 0.
+        """
         item = self._store.get(type(written), written.id)
         if item is not None:
             return item
@@ -229,7 +232,10 @@ class ObjectApi:
         return _Update(request, verb, current, _cannot_update(verb, current, request.spec), current_author())
 
     async def _prepare_update(self, update: _Update) -> None:
-        """Makes the checks that precede the transaction, which cannot wait for nodes. Fills in the spec."""
+        """Runs the checks that precede an update's transaction, and fills in `update.spec` and its warnings.
+
+        Checks that ask nodes must happen here, because a transaction cannot wait for them.
+        """
         request = update.request
         current = update.current
         what = update.what
@@ -269,7 +275,11 @@ class ObjectApi:
     def _write_and_record(
         self, update: _Update, origin: RequestOrigin, transaction: Transaction
     ) -> tuple[StoreObject, list[str]]:
-        """Also writes the stack's history and the logins. A plan must not: the history has state in memory."""
+        """Applies an update with `_write_update`, and also writes the stack's history, volume policies and logins.
+
+        Returns the written object and any warnings. A dry run must not call this, because the history also keeps state
+        in memory.
+        """
         old = transaction.get(type(update.current), update.current.id)
         pod = pod_services(transaction, old) if isinstance(old, Service) else []
         new, warnings = self._write_update(update, transaction)
@@ -281,14 +291,18 @@ class ObjectApi:
             if mate.id != new.id and declaration(transaction, mate) != declaration(transaction, changed):
                 self._membership.record(transaction, mate, changed, origin)
         if isinstance(new, Service):
-            # A restart or a rollback ignores the spec in the request, so nothing has admitted its mounts.
+            # A restart or a rollback ignores the spec in the request. Its mounts have not passed admission, so they
+            # must not set volume policies.
             requested = update.request.spec if update.verb is UpdateVerb.UPDATE else Spec()
             warnings = self._write_policies(transaction, new, requested, update.what) + warnings
             write_logins(transaction, new.stack_id or new.id, update.request.logins)
         return new, warnings
 
     def _write_update(self, update: _Update, transaction: Transaction) -> tuple[StoreObject, list[str]]:
-        """Makes the change, for both `update` and `plan_update`. Returns the object and any warnings."""
+        """Applies an update to its object in a transaction. Returns the object and any warnings.
+
+        Both `update` and its dry run, `plan_update`, use this.
+        """
         request = update.request
         current = update.current
         what = update.what
@@ -305,7 +319,7 @@ class ObjectApi:
             return item, warnings
         spec = update.spec
         if update.verb is not UpdateVerb.UPDATE:
-            # The service may have been scaled since the request was checked.
+            # Derive the spec again, because the service may have been scaled since the request was checked.
             spec = restart_or_rollback_spec(item, update.verb, what, force=request.force)
         return write_spec(
             transaction,
@@ -335,7 +349,7 @@ class ObjectApi:
     # ---- scale ---------------------------------------------------------------------------------------
 
     async def scale(self, request: ScaleServicesRequest) -> tuple[list[Service], list[str]]:
-        """Sets the replica counts of several services in one transaction. Returns them with any warnings.
+        """Sets the replica counts of several services in one transaction. Returns the services and any warnings.
 
         Raises:
             NotFound: a service does not exist.
@@ -356,7 +370,10 @@ class ObjectApi:
     # ---- plan ----------------------------------------------------------------------------------------
 
     async def plan_scale(self, request: ScaleServicesRequest) -> PlanStackResponse:
-        """Returns what `scale` would change and where the new tasks would run. It raises the same errors."""
+        """Returns what `scale` would change and where the new tasks would run, without writing anything.
+
+        It raises the same errors as `scale`.
+        """
         what = _cannot_scale(request)
 
         def write(transaction: Transaction) -> list[str]:
@@ -367,7 +384,11 @@ class ObjectApi:
             return await plan_write(self._store, rechecked(request, write), self._clock.unix_ms())
 
     async def plan_update(self, request: UpdateRequest) -> PlanStackResponse:
-        """Returns what `update` would change and where the new tasks would run. It raises the same errors."""
+        """Returns what `update` would change and where the new tasks would run, without writing anything.
+
+        It raises the same errors as `update`. Only a change of a node, and the run, restart, rollback, resume or
+        promotion of a service can be planned; anything else raises InvalidArgument.
+        """
         update = self._read_update(request)
         if not isinstance(update.current, Node) and update.verb not in _PLANNED_SERVICE_VERBS:
             why = "only a run, restart, rollback, resume, promotion or node change has a plan"
@@ -386,7 +407,10 @@ class ObjectApi:
     # ---- remove --------------------------------------------------------------------------------------
 
     def plan_node_removal(self, request: RemoveRequest) -> NodeRemovalPlan:
-        """Returns the warnings of `remove` for a node, and raises its errors."""
+        """Returns what removing a node would lose, and the warnings it would cause, without removing it.
+
+        It raises the same errors as `remove`.
+        """
         if kind_of(request.kind) is not Node or request.rejoin:
             raise InvalidArgument("cannot plan the removal", "only the removal of a node for good has a plan")
         node = resolve(self._store, Node, request.reference)

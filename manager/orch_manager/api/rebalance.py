@@ -1,4 +1,7 @@
-"""Serves `Control.Rebalance`: decides which tasks may move, plans their moves, and queues them for the orchestrator."""
+"""Serves `Control.Rebalance`, which spreads the replicas of services evenly over the nodes.
+
+It decides which tasks may move, plans their moves, and queues the moves for the orchestrator.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +39,14 @@ from orch_proto.objects_pb2 import Node, Service, Stack, Task, TaskMove
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.batching import by_size
 
-#: Every node has these, and they hold no data.
+#: Bind mounts of these files do not tie a task to its node, because every node has them and they hold no data.
 _SYSTEM_FILES: Final = ("/etc/localtime", "/etc/timezone")
 
 
 async def rebalance(store: Store, request: RebalanceRequest) -> RebalanceResponse:
-    """Plans a rebalance and, unless it is a dry run, starts it.
+    """Plans moves that spread replicas evenly over the nodes, and queues them unless it is a dry run.
+
+    If an earlier rebalance is still in progress, its moves are returned and nothing new is queued.
 
     Raises:
         NotFound: a target is neither a stack nor a service that the caller may see.
@@ -50,7 +55,8 @@ async def rebalance(store: Store, request: RebalanceRequest) -> RebalanceRespons
     def queue(moves: Sequence[PlannedMove], transaction: Transaction) -> None:
         for each in moves:
             task = transaction.get(Task, each.task_id)
-            if task and task_states.is_serving(task) and not is_moving(task):  # it may have changed since the plan
+            # The task may have changed since the plan was made.
+            if task and task_states.is_serving(task) and not is_moving(task):
                 task = transaction.edit(Task, each.task_id)
                 task.move.CopyFrom(each.move)
                 transaction.update(task)
@@ -74,12 +80,16 @@ def _selected(reader: StoreReader, targets: Sequence[str]) -> list[Service]:
     for target in dict.fromkeys(targets):
         stack = next((each for each in reader.find(Stack, name=target) if is_visible(reader, each)), None)
         found += reader.find(Service, stack_id=stack.id) if stack else [resolve(reader, Service, target)]
-    main_services = (pod_services(reader, each)[0] for each in found if not each.pending_delete)  # sidecars follow them
+    # Only the main service of each pod is selected, because its sidecars move with it.
+    main_services = (pod_services(reader, each)[0] for each in found if not each.pending_delete)
     return sorted({each.id: each for each in main_services if not each.pending_delete}.values(), key=name_of)
 
 
 def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> RebalanceResponse:
-    """Returns the moves that rebalance some services, and why their other tasks cannot move."""
+    """Returns the task moves that would rebalance `services`, and why their other tasks cannot move.
+
+    If moves of these services are already queued or in progress, those are returned with `was_in_progress` set.
+    """
     plan = RebalanceResponse()
     nodes = NodeSet()
     live = (task for service in services for task in _live(reader, service))
@@ -118,11 +128,11 @@ def plan_rebalance(reader: StoreReader, services: Sequence[Service]) -> Rebalanc
 def _partition(
     reader: StoreReader, service: Service, tasks: list[Task], nodes: NodeSet
 ) -> tuple[Movable, Counter[str]]:
-    """Returns the tasks that may move, and how many stay for each reason."""
+    """Splits a service's tasks for a rebalance. Returns the movable tasks, and a count of the rest by reason."""
     group = Movable([_example(reader, each) for each in pod_services(reader, service) if not each.pending_delete])
     if obstacle := _pod_obstacle(reader, service):
         return group, Counter({obstacle: len(tasks)})
-    # A node that would take a task has the empty string as its rejection.
+    # Why each node would reject a task of this service, or "" if the node would accept it.
     rejections = {node_id: group.rejection(info) for node_id, info in nodes.infos.items()}
     counts = Counter(rejections.values())
     staying = Counter[str]()
@@ -150,7 +160,10 @@ def _live(reader: StoreReader, service: Service) -> list[Task]:
 
 
 def _example(reader: StoreReader, service: Service) -> Task:
-    """Returns a live task, or a stand-in: a node must also be eligible for a sidecar that starts later."""
+    """Returns a task that represents a service in placement checks: a live task, or else a made-up new one.
+
+    A made-up task is needed because the target node must also be eligible for a sidecar that starts later.
+    """
     return next(iter(_live(reader, service)), task_states.new_task(service, 1, task_id=service.id, now_ms=0))
 
 
@@ -161,7 +174,7 @@ def _planned(reader: StoreReader, task: Task, move: TaskMove) -> PlannedMove:
 
 
 def _pod_obstacle(reader: StoreReader, main: Service) -> str:
-    """Returns why a service, or one that shares its network, must stay where it is."""
+    """Returns why a rebalance may not move a service or one of the sidecars in its pod, or an empty string."""
     for member in pod_services(reader, main):
         tasks = _live(reader, member)
         reasons = [service_obstacle(member), *(update_obstacle(member, task) for task in tasks)]
@@ -172,7 +185,7 @@ def _pod_obstacle(reader: StoreReader, main: Service) -> str:
 
 
 def service_obstacle(service: Service) -> str:
-    """Returns why no task of a service may move, or an empty string."""
+    """Returns why a rebalance may not move any task of a service, or an empty string if it may."""
     if is_job(service):
         return "it is a job"
     if is_global(service):
@@ -200,7 +213,10 @@ def _replica_obstacle(service: Service) -> str:
 
 
 def _may_be_exclusive(spec: ServiceSpec) -> bool:
-    """Returns whether a spec suggests that two tasks of one replica must not overlap, as they do during a move."""
+    """Returns whether a spec suggests that two tasks of the same replica must never run at the same time.
+
+    A rebalance leaves such a service alone, because the old and the new task overlap during a move.
+    """
     if spec.update.order == types.UPDATE_ORDER_START_FIRST:
         return False
     is_singleton = spec.update.order == types.UPDATE_ORDER_STOP_FIRST and spec.mode.replicated.replicas == 1

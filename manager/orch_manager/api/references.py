@@ -20,7 +20,9 @@ from orch_rpc.errors import NotFound
 
 
 def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: Service, what: str) -> None:
-    """Checks the references that a spec adds to those of the stored service.
+    """Checks that the networks, secrets and configs that a service's new spec starts to use still exist.
+
+    References that the stored service `old` already has are not checked.
 
     Raises:
         NotFound: a network, secret or config has been deleted or is marked for deletion.
@@ -34,7 +36,7 @@ def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: Service, what
 
 
 def _specs_in_use(reader: StoreReader) -> Iterator[tuple[str, ServiceSpec]]:
-    """Yields the specs that tasks are created from, each with the name of its service."""
+    """Yields (service name, spec) for each revision of each service that tasks are still created from."""
     for service in reader.all(Service):
         for spec in serving_specs(service):
             yield name_of(service), spec

@@ -1,4 +1,4 @@
-"""The gRPC servicer of the control API, which control.proto defines."""
+"""The gRPC servicer of the control API, which is defined in control.proto."""
 # ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
@@ -129,7 +129,10 @@ class ControlService(ControlServicer):
         self.backups = backups
 
     async def _barrier(self, *, stale: bool) -> None:
-        """Makes subsequent reads linearizable, unless the client accepts stale data."""
+        """Waits until this manager has applied all committed writes, so that the next reads are linearizable.
+
+        It returns at once if `stale` is set, which means that the client accepts stale data.
+        """
         if not stale:
             with translate_errors("cannot read the cluster's state"):
                 await self._store.read_barrier()
@@ -137,9 +140,9 @@ class ControlService(ControlServicer):
     # ---- stacks --------------------------------------------------------------------------------------
 
     async def ApplyStack(self, request: control.ApplyStackRequest, context: _Context) -> control.ApplyStackResponse:
-        """Deploys a stack."""
+        """Deploys or rolls back a stack, and retries the certificate orders for its routes."""
         del context
-        request.author = current_author()  # regardless of the name in the request
+        request.author = current_author()  # Never trust the author that the client has put in the request.
         response = await self.stacks.apply(request)
         if response.stack_id:
             await self._issuer.retry(self._store.find(Service, stack_id=response.stack_id))
@@ -152,7 +155,7 @@ class ControlService(ControlServicer):
         return await self.stacks.plan(request, read_only=not may_deploy)
 
     async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
-        """Compares releases of a stack."""
+        """Compares two releases of a stack, or one release with what is running."""
         await self._barrier(stale=is_stale(context))
         return await in_thread(self._store, lambda: diff(self._store, request))
 
@@ -171,7 +174,7 @@ class ControlService(ControlServicer):
     async def ListStackVolumes(
         self, request: control.ListStackVolumesRequest, context: _Context
     ) -> control.StackVolumesResponse:
-        """Says which volumes may be deleted with a stack."""
+        """Lists a stack's volumes, and says which of them may be deleted with the stack."""
         del context
         return await self._stack_volumes.plan(request.stack)
 
@@ -185,11 +188,12 @@ class ControlService(ControlServicer):
     # ---- objects -------------------------------------------------------------------------------------
 
     async def Get(self, request: control.GetRequest, context: _Context) -> control.GetResponse:
-        """Returns one object."""
+        """Returns one object by its name or ID, with its secrets redacted."""
         await self._barrier(stale=request.stale or is_stale(context))
         kind = kind_of(request.kind)
         find = partial(resolve, self._store, kind, request.reference)
-        # An exact ID needs no search, unless the object turns out to be another team's.
+        # A lookup by exact ID is cheap enough for the event loop. For a team member it is not, because it turns into a
+        # search if the object is another team's.
         is_exact = kind is Cluster or self._store.get(kind, request.reference) is not None
         item = find() if is_exact and not current_call().caller.team else await in_thread(self._store, find)
         return control.GetResponse(object=redacted(item))
@@ -202,13 +206,13 @@ class ControlService(ControlServicer):
         return response
 
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
-        """Creates one object."""
+        """Creates one service, network, secret, config or volume."""
         del context
         created, warnings = await self.objects.create(request)
         return control.CreateResponse(object=redacted(created), warnings=warnings)
 
     async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
-        """Updates one object."""
+        """Replaces an object's spec, or acts on a service: restart, roll back, pause, resume, promote or run."""
         del context
         updated, warnings = await self.objects.update(request)
         if isinstance(updated, Service) and await self._issuer.retry([updated]):
@@ -216,9 +220,10 @@ class ControlService(ControlServicer):
         return control.UpdateResponse(object=redacted(updated), warnings=warnings)
 
     async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:
-        """Removes one object."""
+        """Removes one object. With `volumes`, a standalone container's anonymous volumes are deleted too."""
         del context
-        # The last run knows the node with the anonymous volumes, and it is deleted with its container.
+        # Find the container's last task first. It names the node with the anonymous volumes, and is deleted with the
+        # container.
         container = resolve(self._store, Service, request.reference) if request.volumes else Service()
         run = last_placed(self._store.find(Task, service_id=container.id)) if is_standalone(container) else None
         object_id, name, warnings = await self.objects.remove(request)
@@ -229,18 +234,18 @@ class ControlService(ControlServicer):
     async def ScaleServices(
         self, request: control.ScaleServicesRequest, context: _Context
     ) -> control.ScaleServicesResponse:
-        """Sets replica counts."""
+        """Sets the replica counts of one or more services."""
         del context
         scaled, warnings = await self.objects.scale(request)
         return control.ScaleServicesResponse(services=[redacted(item).service for item in scaled], warnings=warnings)
 
     async def PlanScale(self, request: control.ScaleServicesRequest, context: _Context) -> control.PlanStackResponse:
-        """Returns what scaling would change."""
+        """Returns what `ScaleServices` would change, without writing anything."""
         await self._barrier(stale=is_stale(context))
         return await self.objects.plan_scale(request)
 
     async def PlanUpdate(self, request: control.UpdateRequest, context: _Context) -> control.PlanStackResponse:
-        """Returns what an update would change."""
+        """Returns what `Update` would change, without writing anything."""
         await self._barrier(stale=is_stale(context))
         return await self.objects.plan_update(request)
 
@@ -252,12 +257,12 @@ class ControlService(ControlServicer):
         return await self.stacks.plan_stop_or_start(request)
 
     async def PlanNodeRemoval(self, request: control.RemoveRequest, context: _Context) -> control.NodeRemovalPlan:
-        """Returns what removing a node would lose."""
+        """Returns the data that would be lost by removing a node, without removing it."""
         await self._barrier(stale=is_stale(context))
         return self.objects.plan_node_removal(request)
 
     async def PlanRestore(self, request: control.TransferVolumeRequest, context: _Context) -> control.RestorePlan:
-        """Returns what restoring a volume would do."""
+        """Returns what restoring a volume from a backup would do, without restoring it."""
         del context
         return await self.transfers.plan_restore(request.start)
 
@@ -267,13 +272,13 @@ class ControlService(ControlServicer):
         return await rebalance(self._store, request)
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
-        """Streams changes."""
+        """Streams the current objects that match the request, and then every change to them."""
         await self._barrier(stale=request.stale or is_stale(context))
         async for event in watch(self._store, request):
             yield event
 
     async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
-        """Streams human-readable events."""
+        """Streams the cluster's past and new events in human-readable form."""
         await self._barrier(stale=is_stale(context) or bool(request.until_position))
         async for event in self.events.events(request):
             if not request.until_position:
@@ -302,7 +307,10 @@ class ControlService(ControlServicer):
     async def ReportRefusal(
         self, request: control.ReportRefusalRequest, context: _Context
     ) -> control.ReportRefusalResponse:
-        """Records a client's refusal under the client's own name, because the manager cannot verify it."""
+        """Writes to the audit log that a client has refused a node's response.
+
+        The record is attributed to the client, because the manager cannot verify the report.
+        """
         del context
         call = current_call()
         record_refusal(
@@ -311,20 +319,23 @@ class ControlService(ControlServicer):
         return control.ReportRefusalResponse()
 
     async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:
-        """Streams a consistent snapshot of the state."""
+        """Streams a consistent snapshot of the cluster's state."""
         del request
         await self._barrier(stale=is_stale(context))
         async for part in self.cluster.backup():
             yield part
 
     async def GetUnlockKey(self, request: control.GetUnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
-        """Returns the unlock key. With a stale read, the last manager that runs can help to unlock the others."""
+        """Returns the cluster's unlock key.
+
+        A stale read needs no quorum, so the last running manager can supply the key that unlocks the others.
+        """
         del request
         await self._barrier(stale=is_stale(context))
         return control.UnlockKeyResponse(unlock_key=format_key(current_key(self._store.all(Cluster))))
 
     async def WaitSealed(self, request: control.WaitSealedRequest, context: _Context) -> control.WaitSealedResponse:
-        """Waits until this manager would need the current unlock key after a restart."""
+        """Waits until this manager has encrypted its key file with the cluster's current unlock key."""
         del request
         await self._barrier(stale=is_stale(context))
         await self._autolock.wait_encrypted()
@@ -336,7 +347,7 @@ class ControlService(ControlServicer):
         return await self._autolock.change(request.action)
 
     async def Migrate(self, request: control.MigrateRequest, context: _Context) -> control.MigrateResponse:
-        """Moves the state to another datastore."""
+        """Moves the cluster's state to another datastore, such as from the embedded one to etcd."""
         del context
         return await self._migration.migrate(request)
 
@@ -349,7 +360,7 @@ class ControlService(ControlServicer):
             return await self._store.update(partial(set_team, request), reason="set team", in_thread=True)
 
     async def ListTeams(self, request: control.ListTeamsRequest, context: _Context) -> control.ListTeamsResponse:
-        """Lists the teams."""
+        """Lists the teams that the caller may see."""
         del request
         await self._barrier(stale=is_stale(context))
         teams = await in_thread(self._store, partial(list_teams, self._store, current_call().caller))
@@ -364,19 +375,19 @@ class ControlService(ControlServicer):
     # ---- registry logins -----------------------------------------------------------------------------
 
     async def SetLogin(self, request: control.SetLoginRequest, context: _Context) -> control.SetLoginResponse:
-        """Stores a login for the whole cluster."""
+        """Stores a registry login for the whole cluster."""
         del context
         await set_login(self._store, request.login)
         return control.SetLoginResponse()
 
     async def ListLogins(self, request: control.ListLoginsRequest, context: _Context) -> control.ListLoginsResponse:
-        """Lists the logins."""
+        """Lists the registry logins that the caller may see, without their credentials."""
         del request
         await self._barrier(stale=is_stale(context))
         return control.ListLoginsResponse(logins=list_logins(self._store))
 
     async def RemoveLogin(self, request: control.RemoveLoginRequest, context: _Context) -> control.RemoveLoginResponse:
-        """Removes a login."""
+        """Removes a registry login."""
         del context
         await remove_login(self._store, request)
         return control.RemoveLoginResponse()
@@ -384,7 +395,7 @@ class ControlService(ControlServicer):
     # ---- certificates of routes ----------------------------------------------------------------------
 
     async def SetDnsZone(self, request: control.SetDnsZoneRequest, context: _Context) -> control.SetDnsZoneResponse:
-        """Adds or replaces a zone."""
+        """Adds or replaces a DNS zone that is used for ACME challenges."""
         del context
         await set_zone(self._store, self._issuer.dns, request)
         return control.SetDnsZoneResponse()
@@ -392,7 +403,7 @@ class ControlService(ControlServicer):
     async def ListDnsZones(
         self, request: control.ListDnsZonesRequest, context: _Context
     ) -> control.ListDnsZonesResponse:
-        """Lists the zones."""
+        """Lists the DNS zones that are used for ACME challenges, without their credentials."""
         del request
         await self._barrier(stale=is_stale(context))
         return control.ListDnsZonesResponse(zones=list_zones(self._store))
@@ -400,7 +411,7 @@ class ControlService(ControlServicer):
     async def RemoveDnsZone(
         self, request: control.RemoveDnsZoneRequest, context: _Context
     ) -> control.RemoveDnsZoneResponse:
-        """Removes a zone."""
+        """Removes a DNS zone and its credentials."""
         del context
         await remove_zone(self._store, request)
         return control.RemoveDnsZoneResponse()
@@ -408,7 +419,7 @@ class ControlService(ControlServicer):
     async def SetExternalAccount(
         self, request: control.SetExternalAccountRequest, context: _Context
     ) -> control.SetExternalAccountResponse:
-        """Sets or removes the external account."""
+        """Sets or removes the ACME external account binding."""
         del context
         await set_external_account(self._store, request)
         return control.SetExternalAccountResponse()
@@ -416,35 +427,38 @@ class ControlService(ControlServicer):
     # ---- notifications -------------------------------------------------------------------------------
 
     async def AddReceiver(self, request: control.AddReceiverRequest, context: _Context) -> _Receivers:
-        """Adds a receiver."""
+        """Adds a receiver of notifications, such as a webhook."""
         del context
         return _Receivers(receivers=[await self.receivers.add(request)])
 
     async def ListReceivers(self, request: control.ListReceiversRequest, context: _Context) -> _Receivers:
-        """Lists the receivers."""
+        """Lists the receivers of notifications, with the results of their last deliveries."""
         del request
         await self._barrier(stale=is_stale(context))
         return _Receivers(receivers=self.receivers.described())
 
     async def RemoveReceiver(self, request: control.ReceiverRequest, context: _Context) -> _Receivers:
-        """Removes a receiver."""
+        """Removes a receiver of notifications."""
         del context
         return _Receivers(receivers=[await self.receivers.remove(request.name)])
 
     async def TestReceivers(self, request: control.ReceiverRequest, context: _Context) -> _Receivers:
-        """Sends a test message."""
+        """Sends a test notification to one receiver or to all of them."""
         await self._barrier(stale=is_stale(context))
         return _Receivers(receivers=await self.receivers.test(request.name))
 
     # ---- backups -------------------------------------------------------------------------------------
 
     async def SetBackupTarget(self, request: backups_pb2.SetBackupTargetRequest, context: _Context) -> _Target:
-        """Sets or removes the target."""
+        """Sets or removes the backup target, the storage outside the cluster that receives its backups."""
         del context
         return await self.backups.target.set(request)
 
     async def GetBackupTarget(self, request: backups_pb2.GetBackupTargetRequest, context: _Context) -> _Target:
-        """Returns the target. With a stale read, the last manager that runs can still tell the key."""
+        """Returns the backup target's URL, and the recovery key if `with_key` is set.
+
+        A stale read needs no quorum, so the last running manager can still supply the key.
+        """
         await self._barrier(stale=is_stale(context))
         settings = settings_of(self._store) or backups_pb2.BackupSettings()
         return _Target(url=settings.target.url, recovery_key=settings.recovery_key if request.with_key else "")
@@ -452,18 +466,18 @@ class ControlService(ControlServicer):
     async def ListBackups(
         self, request: backups_pb2.ListBackupsRequest, context: _Context
     ) -> backups_pb2.ListBackupsResponse:
-        """Lists the records, or one repository's backups."""
+        """Lists the record of each backup repository, or the backups in one repository."""
         del context
         return await self.backups.list_backups(request.repository)
 
     async def RunBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Backs up now."""
+        """Backs up the selected volumes and the cluster's state now, and streams the progress."""
         del context
         async for output in self.backups.run(request):
             yield output
 
     async def CheckBackups(self, request: backups_pb2.BackupSelection, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Verifies repositories."""
+        """Verifies the selected backup repositories, and streams the progress."""
         del context
         async for output in self.backups.check(request):
             yield output
@@ -471,14 +485,14 @@ class ControlService(ControlServicer):
     async def ResumeBackups(
         self, request: backups_pb2.ResumeBackupsRequest, context: _Context
     ) -> backups_pb2.ResumeBackupsResponse:
-        """Ends the pause after a restore."""
+        """Resumes backups, which are paused after the cluster has been restored from a backup."""
         del context
         return backups_pb2.ResumeBackupsResponse(was_paused=await self.backups.target.resume(force=request.force))
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
     async def ListTraffic(self, request: control.ListTrafficRequest, context: _Context) -> control.ListTrafficResponse:
-        """Returns the requests of the routes that the caller may see, and the usage of autoscaled services."""
+        """Returns request statistics for the routes, and the usage of autoscaled services, that the caller may see."""
         del context
         store = self._store
         reasons = self._traffic.autoscaling
@@ -493,24 +507,24 @@ class ControlService(ControlServicer):
         return control.ListTrafficResponse(routes=self._traffic.routes(found), autoscaling=autoscaling)
 
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
-        """Sends a short request to one node or to all ready nodes."""
+        """Sends a non-streaming request to one node or to all ready nodes, and returns their answers."""
         del context
         return await call_nodes(self._store, self._calls, self.volumes, request)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
-        """Streams log lines."""
+        """Streams the log lines of a stack, services or tasks."""
         del context
         async for lines in self._streams.logs(request):
             yield lines
 
     async def Exec(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Runs a command in a task."""
+        """Runs a command in a task. It also carries the copy, processes, pause and attach calls."""
         del request_iterator
         async for output in self._streams.exec(context):
             yield output
 
     async def SendToNode(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Streams image data to a node."""
+        """Relays an image operation, such as a load, import or build, and its data to a node."""
         del request_iterator
         async for output in self._streams.send_to_node(context):
             yield output

@@ -1,4 +1,7 @@
-"""Updates, scales, restarts and rolls back services, and runs jobs. Both the writes and their plans use this."""
+"""Updates, scales, restarts and rolls back services, and runs jobs, inside a transaction.
+
+Real writes and their dry runs (plans) share this code.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,11 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
 def restart_or_rollback_spec(current: StoreObject, verb: UpdateVerb, what: str, *, force: bool) -> ServiceSpec:
-    """Returns the spec for a restart or rollback, which keeps the current replica count."""
+    """Returns the spec that a restart or rollback gives a service. The current replica count is kept.
+
+    Raises:
+        InvalidArgument: `current` is not a service.
+    """
     if not isinstance(current, Service):
         raise InvalidArgument(what, "only services can be restarted or rolled back")
     if verb is UpdateVerb.RESTART:
@@ -65,12 +72,17 @@ def write_spec(
     rollback: bool,
     run_jobs: bool = False,
 ) -> tuple[Service, list[str]]:
-    """Admits and writes a service's new spec, and what follows for its pod. Returns the service and any warnings."""
+    """Admits and writes a service's new spec, along with the resulting changes to the rest of its pod.
+
+    Returns the updated service and any warnings. A rollback does not run a job or one-shot task again unless `run_jobs`
+    is set.
+    """
     if rollback:
         members = [Member(spec, service), *rollbacks_of_mates(transaction, service, what)]
     else:
         spec = copy_spec(respelled(spec, service))
-        spec.task.pod_revision = service.spec.task.pod_revision  # another member may have changed during the request
+        # Use the stored pod revision, because another member of the pod may have changed during the request.
+        spec.task.pod_revision = service.spec.task.pod_revision
         members = [Member(spec, service)]
     about_access: list[str] = []
     for new, current in members:
@@ -78,18 +90,19 @@ def write_spec(
             about_access += _keep_access_rules(transaction, current or service, new)
             _check_references_exist(transaction, service, new, what)
         check_not_removed(transaction, new, current or service, what)
-    # A sidecar that came with the pod's abandoned release has no revision to return to.
+    # A sidecar that was added with the pod's abandoned revision has no revision to roll back to, so it is given up.
     given_up = added_sidecars(transaction, service) if rollback and is_pod_release(service) else []
     context = RequestContext(now_ms, service.team, is_rollback=rollback, pruned=[*map(name_of, given_up)])
     warnings = admit_services(transaction, [ServiceWrite(*member) for member in members], what, context)
     members += number_pods(transaction, members, context.pruned)
     is_done = rollback and runs_once(spec, service)
-    if is_done and run_jobs:  # a completed task of that revision may still have its slot
+    # Force new tasks, because a completed task of the restored revision may still occupy its slot.
+    if is_done and run_jobs:
         spec.task.force_update = max(spec.task.force_update, service.spec.task.force_update) + 1
     written = [with_new_spec(current, new, now_ms, is_rollback=rollback) for new, current in members if current]
     edited = written[0]
     if is_given_up(transaction, service):
-        edited.is_pending_removal = False  # an update tries it again
+        edited.is_pending_removal = False  # Updating a sidecar that was given up gives it another attempt.
     if is_done and not run_jobs:
         skip_run(edited, now_ms)
         warnings.append(f"{name_of(service)} is {NOT_RUN}")
@@ -108,7 +121,8 @@ def write_spec(
         transaction.update(as_given_up(sidecar))
     if is_standalone(edited):
         update_tasks(transaction, edited)
-    return edited, warnings + found if rollback else found  # an update has collected the others before
+    # For an update, `prepare_service` has already returned the warnings from admission.
+    return edited, warnings + found if rollback else found
 
 
 def _keep_access_rules(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:
@@ -126,10 +140,10 @@ def _check_references_exist(transaction: Transaction, service: Service, restored
 
 
 def with_requested_run(transaction: Transaction, job: Service, author: str, now_ms: int, what: str) -> Service:
-    """Returns a copy of a job with a new run and the same spec.
+    """Returns a copy of a job in which a new run has been started, with the same spec. The caller stores it.
 
     Raises:
-        FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
+        FailedPrecondition: the service is not a job, is stopped, has no replicas, or has a run in progress.
     """
     name = job.spec.annotations.name
     if not is_job(job) or job.pending_delete:
@@ -156,7 +170,7 @@ def with_requested_run(transaction: Transaction, job: Service, author: str, now_
 def write_scales(
     transaction: Transaction, request: ScaleServicesRequest, what: str, now_ms: int
 ) -> tuple[list[str], list[str]]:
-    """Sets replica counts. Returns the IDs of the services, and any warnings."""
+    """Writes the requested replica counts in a transaction. Returns the services' IDs and any warnings."""
     scaled: dict[str, Service] = {}
     for scale in request.scales:
         found: Service = resolve(transaction, Service, scale.service)
@@ -181,7 +195,8 @@ def write_scales(
         for sidecar in pod_services(transaction, main)[1:]
         if sidecar.id not in scaled
     ]
-    check_quotas(transaction, [*scaled.values(), *sidecars], what)  # the orchestrator scales those
+    # The sidecars count against the quota too, although it is the orchestrator that scales them.
+    check_quotas(transaction, [*scaled.values(), *sidecars], what)
     warnings = data_warnings(transaction, scaled.values())
     for edited in scaled.values():
         if edited != transaction.get(Service, edited.id):

@@ -1,7 +1,7 @@
 """Prepares the spec of a single service before the transaction that writes it.
 
-A transaction cannot wait for nodes, so whatever needs their answers happens here: images are pinned, and ports are
-tried.
+A transaction cannot wait for nodes, so whatever needs their answers happens here: images are pinned to digests, and the
+nodes test whether the published ports are free.
 """
 
 from __future__ import annotations
@@ -51,12 +51,16 @@ async def prepare_service(
     what: str,
     clock: Clock,
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns the completed spec with its images pinned, and any warnings."""
+    """Completes and checks a service's spec, pins its images, and tests its ports on the nodes.
+
+    `current` is the stored service, or None for a new one. Returns the spec to write, and any warnings.
+    """
 
     def check() -> tuple[ServiceSpec, list[str]]:
         spec = completed_spec(store, desired, current, partial(_find_stored, store))
         drop_policy_labels(spec)
-        set_platforms(spec.task, ())  # the client may have changed the pin
+        # Forget the image's platforms, because the client may have changed the pinned digest.
+        set_platforms(spec.task, ())
         if current is None:
             check_name_is_free(store, spec, what)
         model = model_of(store, spec, current)
@@ -95,7 +99,10 @@ async def prepare_service(
 
 
 def _login_owner_id(store: Store, spec: ServiceSpec, current: Service | None) -> str:
-    """Returns whose stored logins apply to a service that is about to be written."""
+    """Returns the ID of the stack or service whose registry logins apply to a service that is being written.
+
+    The result is `CLUSTER` if only the cluster-wide logins apply.
+    """
     if stacks := store.find(Stack, name=stack_label(spec)):
         return CLUSTER if stacks[0].pending_delete else stacks[0].id
     if current is None:

@@ -1,4 +1,4 @@
-"""Connects client streams for logs, exec and image data to node relays."""
+"""Connects clients' streams for logs, exec sessions and image data to nodes, through the relay."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _Context = Any
 
 
 class StreamApi:
-    """The handler for streaming requests that nodes serve.
+    """Handles the streaming requests that nodes serve: logs, exec sessions and image transfers.
 
     Args:
         store: the cluster state.
@@ -54,7 +54,7 @@ class StreamApi:
     # ---- logs ----------------------------------------------------------------------------------------
 
     async def logs(self, request: LogsRequest) -> AsyncIterator[LogLines]:
-        """Streams the lines of tasks, including those that no longer exist."""
+        """Streams the log lines of the requested tasks, including tasks that no longer exist."""
         targets = await in_thread(self._store, lambda: LogTargets(self._store, request))
         async with aclosing(LogStream(self._store, self._broker, targets, request.options).batches()) as batches:
             async for batch in batches:
@@ -67,7 +67,7 @@ class StreamApi:
     # ---- exec ----------------------------------------------------------------------------------------
 
     async def exec(self, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Relays a command or another call to a running task, piping its input and output."""
+        """Relays an exec, or another call such as copy or attach, to a task's node, and pipes its input and output."""
         first = await context.read()
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
@@ -92,9 +92,14 @@ class StreamApi:
             yield output
 
     def _running_task(self, target: str, kind: str | None) -> Task:
-        """Returns the target's running task with the lowest slot. Some kinds of call refuse several matches.
+        """Returns the task that an exec or a similar call should reach: the target's running task with the lowest slot.
 
-        A task that is shutting down is found only by its full ID. Any run of a standalone container leads to its files.
+        `kind` is the kind of call, or None for an exec. A task that is shutting down is found only by its full ID. For
+        calls on files, a standalone container need not be running.
+
+        Raises:
+            FailedPrecondition: no task is running, or several are and the call is a pause, a kill or a copy into the
+                task.
         """
         what = f"cannot reach '{target}'"
         service_id, tasks = find_target(self._store, target)
@@ -116,12 +121,12 @@ class StreamApi:
         if kind in ("pause", "kill", "copy_in") and len(running) > 1:
             names = ", ".join(name_of(task) for task in running[:3])
             raise FailedPrecondition(what, f"it runs {len(running)} tasks", f"name one of them: {names}")
-        if kind == "port_forward":  # during an update, a task that has passed its health check comes first
+        if kind == "port_forward":  # During an update, prefer a task that has passed its health check.
             running = [task for task in running if task.status.state == task_states.RUNNING] or running
         return min(running, key=lambda task: task.slot)
 
     async def send_to_node(self, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Relays an image load, import or build to a node, followed by its data."""
+        """Relays an image operation, such as a load, import or build, to a node, and pipes its data and output."""
         first = await context.read()
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot send to a node", "the first message must be `start`")
@@ -144,7 +149,14 @@ class StreamApi:
                 yield output
 
     def _build_node_id(self, team: str, node_id: str, *, is_chosen: bool) -> str:
-        """Returns the node for a build. Its steps are containers, so they keep to the team's placement."""
+        """Returns the ID of the node that runs an image build: `node_id`, or another if the team may not use it.
+
+        A build's steps are containers, so they must meet the team's placement constraints.
+
+        Raises:
+            FailedPrecondition: the user has chosen (`is_chosen`) a node that the team may not use, or no active node
+                meets the constraints.
+        """
         constraints = tuple(team_of(self._store, team).constraints)
         wanted = self._store.get(Node, node_id) or Node()
         broken = first_violated(constraints, wanted)
@@ -156,7 +168,10 @@ class StreamApi:
             raise FailedPrecondition(f"cannot build on {self._hostname(node_id)}", why, advice)
 
         def preference(node: Node) -> tuple[bool, str]:
-            """Always finds the same node, which has the cache."""
+            """Returns a sort key that puts nodes of the wanted architecture first, and then orders them by name.
+
+            The order is stable, so that repeated builds go to the node that has their cache.
+            """
             return node.description.platform.architecture != wanted.description.platform.architecture, name_of(node)
 
         for node in sorted(self._store.all(Node), key=preference):
@@ -177,7 +192,7 @@ class StreamApi:
 
     @staticmethod
     async def _feed(context: _Context, relay: Relay) -> None:
-        """Forwards the client's frames, and fails the relay if one is invalid."""
+        """Forwards the client's input frames to a node's relay, and fails the relay if a frame is invalid."""
         try:
             while (message := await context.read()) is not END_OF_STREAM:
                 if message.HasField("input"):

@@ -1,4 +1,4 @@
-"""Keeps the work on a request off the event loop."""
+"""Runs the store reads of API requests in worker threads, to keep them off the event loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ _Result = TypeVar("_Result")
 
 
 async def in_thread(store: Store, function: Callable[[], _Result]) -> _Result:
-    """Runs a function that reads the store, in the current caller's turn. See `Store.read_in_thread`."""
+    """Runs a function that reads the store in a worker thread, on a consistent view, and returns its result.
+
+    Each user or team gets one thread at a time, so that nobody can occupy them all. Administrators and managers have no
+    such limit. See `Store.read_in_thread`.
+    """
     caller = current_call().caller
     is_trusted = category_of(caller) & (Callers.ADMINS | Callers.MANAGER)
     return await store.read_in_thread("" if is_trusted else caller.share or str(caller), function)

@@ -1,4 +1,4 @@
-"""Checks the usage that nodes report against the tasks that they were given."""
+"""Checks the resource usage that nodes report against the tasks that were assigned to them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from orch_proto.types_pb2 import TASK_STATE_RUNNING
 
 
 def drop_foreign_usage(reader: StoreReader, responses: Iterable[NodeResponse]) -> None:
-    """Removes the series of other nodes' tasks, and the latest readings of whatever does not run on the node."""
+    """Removes from nodes' usage reports, in place, the data that a node has no right to report.
+
+    A time series is dropped if its task belongs to another node or service. If its task or service is not running on
+    the node, only its latest reading is cleared.
+    """
     for response in responses:
         series = response.result.usage.series
         if not series:

@@ -1,4 +1,8 @@
-"""The manager's side of volume calls to nodes. Nodes have the data, and the store has the rest."""
+"""The manager's part of the calls that list, create, remove and prune volumes on nodes.
+
+The nodes have the data. The store has the volumes' options and policies, and a record of each copy (one node's data for
+a volume).
+"""
 
 from __future__ import annotations
 
@@ -59,8 +63,9 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PolicyRefusal
 
-_REMOVALS_PER_WRITE: Final = 100  # each may also change the record of its backups
-#: Compose gives this label to a container that takes over the anonymous volumes of another, by their names.
+_REMOVALS_PER_WRITE: Final = 100  # Batches are small, because each removal may also change the volume's backup record.
+#: Docker Compose gives this label to a replacement container, which mounts the anonymous volumes of the old container
+#: by their names.
 _COMPOSE_REPLACEMENT: Final = "com.docker.compose.replace"
 
 
@@ -74,11 +79,14 @@ class VolumeCalls:
         self._ids = ids
 
     async def send(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
-        """Completes a call in place, and sends it to the nodes.
+        """Sends a call to nodes, and returns their responses.
+
+        A call about volumes is first checked against the store, and completed in place with what the nodes need to
+        know, such as the volumes that a prune must keep.
 
         Raises:
-            OrchError: a new volume's options are invalid, are not allowed or differ from the existing ones, or
-                the copy to be removed is locked or must be kept.
+            OrchError: a new volume's options are invalid, are not allowed or differ from the existing ones, or the copy
+                to be removed is locked or must be kept.
         """
         await self._prepare(call, nodes)
         failures = await self._protect_kept_copies(call, nodes)
@@ -86,7 +94,10 @@ class VolumeCalls:
         return await self._calls.call_all([node for node in nodes if node.id not in failed], call) + failures
 
     async def give_up(self, call: NodeCall, node: str) -> NodeResponse | None:
-        """Answers for a removed node if the call removes its lost copy. `node` is the name or ID that it had.
+        """Handles a call to remove a volume's copy that was lost with a removed node, by deleting its record.
+
+        `node` is the name or ID that the node had. Returns a successful response on that node's behalf, or None for any
+        other call, which the caller must then send to the nodes.
 
         Raises:
             FailedPrecondition: the volume is being restored.
@@ -105,9 +116,14 @@ class VolumeCalls:
         return None
 
     async def _protect_kept_copies(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
-        """Refuses a removal, or narrows a prune. Returns the errors of the nodes that did not list their disks."""
+        """Keeps a volume removal or prune from deleting diverged or orphaned copies, which may have newer data.
+
+        The nodes are asked to list their volumes first. A removal of such a copy is refused, and a prune gets such
+        copies added to its `keep` list. Returns the error responses of the nodes that failed to list their volumes.
+        """
         removal = call.volume_remove
-        # A team removes only anonymous volumes, and must learn nothing about others.
+        # A team's removal is not checked: teams remove only anonymous volumes, and must learn nothing about other
+        # volumes.
         is_removal = call.HasField("volume_remove") and not removal.names_copy and not removal.team
         if not is_removal and not call.volume_prune.all:
             return []
@@ -127,7 +143,7 @@ class VolumeCalls:
     async def _prepare(self, call: NodeCall, nodes: Sequence[Node]) -> None:
         if call.WhichOneof("call") in ("volume_create", "volume_prune", "volume_remove"):
             with translate_errors("cannot change the volumes"):
-                await self._store.read_barrier()  # a new leader may not have applied the latest services yet
+                await self._store.read_barrier()  # A new leader may not have applied the latest writes to services yet.
         if call.HasField("volume_prune"):
             call.volume_prune.team = current_call().caller.team
             locked = {copy.volume for copy in locked_copies(self._store)}
@@ -143,11 +159,13 @@ class VolumeCalls:
             await self._prepare_creation(call.volume_create, nodes)
 
     async def complete(self, call: NodeCall, responses: list[NodeResponse], only: Node | None) -> None:
-        """Records what the nodes have done, and adds what the store knows to their responses.
+        """Processes the nodes' responses to a call about volumes. Other calls are left alone.
+
+        It records created and removed copies in the store, and adds what the store knows to the responses.
 
         Args:
             call: the request.
-            responses: edited in place.
+            responses: the nodes' responses, edited in place.
             only: the node that the request names, if any.
         """
         match call.WhichOneof("call"):
@@ -156,7 +174,8 @@ class VolumeCalls:
                 nodes = [only] if only else self._store.all(Node)
                 unasked = [node for node in nodes if node.id not in listed]
                 if only and responses:
-                    unasked = []  # the one node that was asked for has to answer
+                    # If the request names one node, report its error instead of falling back to the store's records.
+                    unasked = []
                 work = partial(complete_listing, self._store, responses, unasked, call.volume_list.name)
                 await in_thread(self._store, work)
                 if only is None:
@@ -174,7 +193,8 @@ class VolumeCalls:
                 removed = {each.node_id: [name] for each in responses if each.result.HasField("volume_remove")}
                 had_data = has_current_copy(self._store, name)
                 await self._record_removals(removed)
-                # To remove just a diverged copy by its node says nothing about the standby beside it.
+                # Removing only a diverged copy with --node does not mean that the volume's standby should be deleted
+                # too.
                 if removed and not call.volume_remove.team and (had_data or not call.volume_remove.names_copy):
                     self._give_up_snapshots(name)
             case "volume_prune":
@@ -185,13 +205,17 @@ class VolumeCalls:
                 await self._calls.paced([partial(check, each.node_id) for each in pruned])
 
     def _give_up_snapshots(self, name: str) -> None:
-        """Has the standby deleted, if a removal has left nothing else of a volume."""
+        """Schedules the deletion of a volume's standby and snapshots, if a removal has left the volume no copies."""
         snapshots = self.inventory.snapshots
         if not copies_of(self._store, name):
             snapshots.give_up(name, snapshots.nodes_with_snapshots(name))
 
     def _accept_leftover(self, name: str, responses: list[NodeResponse]) -> None:
-        """Removes the snapshots of a volume that no longer exists, from a node that was down when it was removed."""
+        """Lets the removal of a volume succeed on nodes that have only leftover snapshots of it.
+
+        A node has such snapshots if it was down when the volume was removed. Their deletion is scheduled, and the
+        node's NOT_FOUND response is changed to a success.
+        """
         snapshots = self.inventory.snapshots
         for response in responses:
             is_leftover = response.node_id in snapshots.nodes_with_snapshots(name) and not copies_of(self._store, name)
@@ -201,14 +225,20 @@ class VolumeCalls:
                 response.result.volume_remove.SetInParent()
 
     def _accept_missing(self, name: str, responses: list[NodeResponse]) -> None:
-        """Counts a removal as successful where only the copy's record was left."""
+        """Changes a node's NOT_FOUND response to a volume removal into a success, if the store records a copy there.
+
+        The data is already gone, so only the record is left to delete.
+        """
         for response in responses:
             if response.result.error.code == "NOT_FOUND" and copy_on(self._store, name, response.node_id):
                 response.result.ClearField("error")
                 response.result.volume_remove.SetInParent()
 
     async def remove_anonymous(self, run: Task) -> list[str]:
-        """Waits until a removed container is gone, and removes its unused anonymous volumes. Returns any warnings."""
+        """Waits until a removed container is gone, and removes its unused anonymous volumes. Returns any warnings.
+
+        `run` is the container's last task, which identifies the node and the mounts.
+        """
         container = run.spec.container
         node = self._store.get(Node, run.node_id)
         call = NodeCall(volume_prune=VolumePruneCall(only=[f"{anonymous_prefix(run.service_id)}*"]))
@@ -219,11 +249,13 @@ class VolumeCalls:
             return []
         if node_is_up(node):
             with closing(self._store.signal(Service)) as signal, suppress(TimeoutError):
-                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000 / 2):  # half of the client's time
+                # Wait for at most half of the client's timeout.
+                async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000 / 2):
                     while self._store.get(Service, run.service_id) and not signal.closed:
                         await signal.wait()
         await self._prepare(call, [node])
-        call.volume_prune.ClearField("team")  # the caller owns the container, whatever its name was at first
+        # Do not filter by team: the caller owns the container, whatever name it was created with.
+        call.volume_prune.ClearField("team")
         responses = await self._calls.call_all([node], call)
         await self.complete(call, responses, node)
         if responses[0].result.HasField("error") or self._store.get(Service, run.service_id):
@@ -261,7 +293,15 @@ class VolumeCalls:
             call.ClearField("options")
 
     def _check_new_data(self, call: VolumeCreateCall, copies: Sequence[VolumeCopy | None]) -> None:
-        """Checks that copies may count as a volume's data. One that is out of use may take a lost one's place."""
+        """Checks that a `volume_create` call with `has_data` may make its nodes' copies the volume's current data.
+
+        `copies` has the record for each of those nodes, or None. If the volume is lost, only a stale, diverged or
+        orphaned copy may take its place.
+
+        Raises:
+            FailedPrecondition: the volume is lost, or it has a backup or standby and its current copy is on another
+                node.
+        """
         name = call.name
         what = f"cannot create volume {name}"
         states = {copy.state if copy else None for copy in copies}
@@ -277,7 +317,7 @@ class VolumeCalls:
 
     async def _record_creation(self, call: VolumeCreateCall, node_id: str, created: LocalVolume) -> None:
         has_options = any(record.spec.driver_options for record in self._store.find(Volume, name=call.name))
-        # The label must not take a team's volume out of the quota.
+        # Anonymous volumes are not recorded, but a team must not be able to use that label to evade its quota.
         is_exempt = ANONYMOUS_LABEL in call.labels and not current_call().caller.team
         if not has_options and not is_exempt:
             write = partial(
@@ -310,7 +350,8 @@ class VolumeCalls:
         what = f"cannot create volume {call.name}"
         if call.options or ANONYMOUS_LABEL in call.labels or not VOLUME_NAME.match(call.name):
             raise InvalidArgument(what, f"the label {names[0]} needs a volume with a valid name and no options")
-        # A node never changes the labels of a volume, so it would keep showing the first value.
+        # Remove the policy labels from the call. A node never changes the labels of a volume, so it would keep showing
+        # their first values.
         labels = {call.name: {label: call.labels.pop(label) for label in names}}
         write = partial(write_policy_labels, labels=labels, ids=self._ids, what=what)
         with translate_errors(what):
@@ -349,7 +390,10 @@ class VolumeCalls:
                 raise PolicyRefusal(what, why, privileges.HOW_TO_LIFT)
 
     def _mounted_patterns(self, *, with_rollbacks: bool = False) -> set[str]:
-        """Returns glob patterns for the volumes that services mount, whether or not they have tasks."""
+        """Returns glob patterns for the names of the volumes that services mount, whether or not they have tasks.
+
+        `with_rollbacks` adds the volumes of the revisions and releases that a rollback could restore.
+        """
         services = self._store.all(Service)
         specs = [service.spec for service in services]
         if with_rollbacks:
@@ -372,7 +416,7 @@ class VolumeCalls:
                 transaction.delete(Volume, record.id)
 
     async def _may_exist(self, name: str, nodes: Sequence[Node]) -> bool:
-        """Returns whether one of the nodes has a volume, or fails to respond."""
+        """Returns whether a volume may exist on any of the nodes: a node either lists it or fails to respond."""
         async for responses in self._calls.call_in_waves(nodes, NodeCall(volume_list=VolumeListCall(name=name))):
             for response in responses:
                 is_listed = any(volume.name == name for volume in response.result.volume_list.volumes)
@@ -382,5 +426,8 @@ class VolumeCalls:
 
 
 def _would_prune(call: VolumePruneCall, name: str) -> bool:
-    """Returns whether a prune certainly covers a named volume. The labels that a filter tests are not on record."""
+    """Returns whether a prune call would certainly delete the named volume `name` if it were unused.
+
+    A prune with a filter never counts, because the store does not have the labels that the filter tests.
+    """
     return call.all and not call.filter.ByteSize() and not any(fnmatchcase(name, pattern) for pattern in call.keep)

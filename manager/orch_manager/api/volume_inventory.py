@@ -1,7 +1,8 @@
-"""Compares the record of copies with what is on the nodes' disks.
+"""Reconciles the store's records of volume copies with what is on the nodes' disks.
 
 They differ after a host has rejoined as a new node, after a restore of the managers, and after `docker volume create`
-or `rm` on a worker. A copy that has vanished for no known reason stays on record, so that no task starts without it.
+or `rm` on a worker. A copy that has vanished for no known reason stays on record, so that no task starts without its
+data.
 """
 
 from __future__ import annotations
@@ -33,13 +34,14 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("volumes")
-_CHANGES_PER_WRITE: Final = 100  # each may also change the record of its backups
-#: By then, a node that has attached has usually stopped its forgotten containers and turned their files into volumes.
+_CHANGES_PER_WRITE: Final = 100  # Batches are small, because each change may also change the volume's backup record.
+#: The delay before a node that has connected is checked a second time. By then it has usually stopped its forgotten
+#: containers and turned their files into volumes.
 _SETTLE_S: Final = 60.0
 
 
 class VolumeInventory:
-    """Keeps the record of copies and the nodes in step."""
+    """Reconciles the store's records of volume copies with the volumes that the nodes actually have."""
 
     def __init__(self, registry: SessionRegistry, calls: NodeCallClient, snapshots: SnapshotCleaner) -> None:
         self._registry = registry
@@ -48,7 +50,11 @@ class VolumeInventory:
         self._store: Store = registry.store
 
     async def run(self) -> None:
-        """Checks each node that attaches, or whose copy is or was out of use. Runs while this manager leads."""
+        """Checks the volumes of nodes in the background, for as long as this manager is the leader.
+
+        A node is checked when it connects and again a minute later. It is also checked when the record changes of a
+        copy that is or was stale, diverged or orphaned there.
+        """
         async with TaskGroup() as group:
             due: set[str] = set()
             settling: set[str] = set()
@@ -86,18 +92,20 @@ class VolumeInventory:
                 self._registry.on_attach = lambda _node_id: None
 
     async def find(self, names: Collection[str]) -> None:
-        """Records the copies of these volumes that any node has."""
+        """Searches all ready nodes for the named volumes, and records the copies that it finds in the store."""
         await self._calls.paced([partial(self.check, node.id, names=names) for node in self._calls.ready_nodes()])
 
     async def check(
         self, node_id: str, *, names: Collection[str] = (), is_pruned: Callable[[str], bool] = lambda _name: False
     ) -> None:
-        """Updates the record from one node's disk. A failure is logged, and the next check makes up for it.
+        """Lists one node's volumes, and updates the store's records of its copies to match.
+
+        Errors are only logged, because the next check retries.
 
         Args:
             node_id: the node.
-            names: only record these volumes, even if they are empty.
-            is_pruned: returns whether a prune explains that a volume is missing.
+            names: if not empty, only these volumes are newly recorded, even if they have no data.
+            is_pruned: returns whether a prune explains why the named volume is missing.
         """
         before = {copy.volume: copy for copy in self._store.find(VolumeCopy, node_id=node_id)}
         try:
@@ -115,13 +123,14 @@ class VolumeInventory:
             _log.debug("volume.inventory_failed", node=node_id, error=error)
 
     async def _update_notes(self, node_id: str, listed: VolumeListResult) -> None:
-        """Has a node note its replaced copies, so that it refuses them even to managers with an older state.
+        """Tells a node which of its volume copies have been replaced, and which must not be deleted.
 
-        It also notes those that must be kept, because a worker removes volumes without asking a manager. The notes of
+        The node notes both on its disk. It can then refuse to use a replaced copy even if the managers are restored to
+        an older state. It needs the second note because a worker removes volumes without asking a manager. The notes of
         a copy that has become current again are cleared.
         """
         for volume in listed.volumes:
-            await asyncio.sleep(0)  # a node decides how many there are
+            await asyncio.sleep(0)  # Yield to the event loop, because a node can list any number of volumes.
             copy = volume_copies.copy_on(self._store, volume.name, node_id) or VolumeCopy(volume=volume.name)
             if not copy.id and not volume.is_kept:
                 continue
@@ -134,7 +143,7 @@ class VolumeInventory:
             is_kept = must_keep(volume_copies.actual_state(self._store, node_id, volume))
             if (below, is_kept) == (volume.stale_below, volume.is_kept):
                 continue
-            # The note for the target of a move could arrive after the new data.
+            # Skip the target of a move, because the note could arrive after the new data and mark that as stale.
             if any(other.lock.target_node_id == node_id for other in volume_copies.copies_of(self._store, copy.volume)):
                 continue
             call = VolumeMarkStaleCall(name=volume.name, below=below, is_kept=is_kept)
@@ -149,7 +158,7 @@ def _writes(
     names: Collection[str],
     is_pruned: Callable[[str], bool],
 ) -> Sequence[Callable[[Transaction], None]]:
-    """Returns the writes that bring the record in step with a node's listing."""
+    """Returns the transaction functions that make the store's records match a node's list of volumes."""
     changes = _differences(before, listed, names, is_pruned)
     writes = [
         partial(_apply, node_id=node_id, changes=changes[first : first + _CHANGES_PER_WRITE])
@@ -161,7 +170,7 @@ def _writes(
         copy = before.get(name)
         if copy and known_state(copy) == CURRENT and copy.generation < below:
             writes.append(partial(volume_copies.record_replaced, stored=copy, below=below))
-    # A node may have swapped in new data for a leader that was replaced before it could record that.
+    # A node may have swapped in new data for a leader that lost its leadership before it could record the swap.
     for volume in listed.volumes:
         copy = before.get(volume.name)
         if copy and copy.is_subvolume != volume.is_subvolume and not copy.HasField("lock"):
@@ -172,7 +181,11 @@ def _writes(
 def _differences(
     recorded: dict[str, VolumeCopy], listed: VolumeListResult, names: Collection[str], is_pruned: Callable[[str], bool]
 ) -> list[LocalVolume | VolumeCopy]:
-    """Returns the records whose copies were removed on purpose, and the volumes whose data has no record."""
+    """Compares the recorded copies of a node with its list of volumes, and returns the changes to make.
+
+    A `VolumeCopy` in the result is a record to delete, because its copy was removed on purpose. A `LocalVolume` is a
+    volume on the node that needs a record.
+    """
     present = {volume.name for volume in listed.volumes}
     removed = set(listed.removed)
     gone = []
@@ -189,7 +202,7 @@ def _differences(
         is_wanted = volume.name in names if names else _is_worth_recording(volume)
         if is_unrecorded and is_wanted:
             unknown.append(volume)
-    # A node must not be able to fill the store.
+    # Limit the new records, so that a compromised node cannot fill the store.
     return [*gone, *unknown[: max(0, defaults.FOUND_VOLUME_COPIES - len(recorded))]]
 
 
@@ -206,7 +219,8 @@ def _apply(transaction: Transaction, node_id: str, changes: list[LocalVolume | V
     in_use = {volume for task in tasks for volume in volume_copies.local_volumes(task)}
     for change in changes:
         if isinstance(change, LocalVolume):
-            is_refused = change.is_kept or change.stale_below  # so no such task starts
+            # The node refuses tasks on such a copy, so no task would start and record it.
+            is_refused = change.is_kept or change.stale_below
             if is_refused or change.name not in in_use:
                 volume_copies.record_found(transaction, node_id, change)
         elif change.volume not in in_use and transaction.get(VolumeCopy, change.id) == change:

@@ -1,4 +1,4 @@
-"""Adds what the store knows to the volumes that nodes list."""
+"""Adds what the store knows, such as each copy's state and backups, to the volumes that nodes list."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
 
 
 def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
-    """Adds the driver options, the state and `needed_by` to a volume, in place."""
+    """Adds what the store knows to a volume that a node has listed, in place.
+
+    That is its redacted driver options, the state of this copy, its last backup, its standby, and the tasks and
+    replicas that need it.
+    """
     for record in reader.find(Volume, name=volume.name):
         volume.options.update(record.spec.driver_options)
         redact(volume.options)
@@ -34,18 +38,22 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     volume.is_locked = copy.HasField("lock")
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]
-    running = {task.rpartition(".")[0] for task in volume.used_by}  # a global task has its node's ID as its slot
+    # Strip the task's ID, leaving SERVICE.SLOT. A global task has its node's ID as its slot.
+    running = {task.rpartition(".")[0] for task in volume.used_by}
     volume.needed_by[:] = sorted({*volume.used_by, *(name for name in replica_names(live) if name not in running)})
 
 
 def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked: Sequence[Node], name: str) -> None:
-    """Describes the listed volumes, and adds the recorded copies that no node listed.
+    """Completes the nodes' lists of volumes with what the store knows, in place.
+
+    Each listed volume gets its details from `describe`. A recorded copy that its node did not list is added as missing,
+    and a recorded copy on a node in `unasked` as unseen.
 
     Args:
         reader: the cluster state.
-        responses: edited in place.
-        unasked: further nodes to report on.
-        name: the only volume that was asked for, or an empty string.
+        responses: the nodes' responses, edited in place.
+        unasked: the nodes that were not asked or did not answer.
+        name: the only volume that was asked for, or an empty string for all.
     """
 
     def recorded(node_id: str) -> list[str]:
@@ -73,7 +81,10 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
 
 
 def list_lost(reader: StoreReader, name: str) -> list[NodeResponse]:
-    """Answers for the removed nodes with lost copies. `name` is the only volume that was asked for, or empty."""
+    """Returns lists of the volume copies that were lost with removed nodes, as if those nodes had responded.
+
+    `name` is the only volume that was asked for, or an empty string for all.
+    """
     responses: dict[str, NodeResponse] = {}
     copies = reader.find(VolumeCopy, volume=name) if name else reader.all(VolumeCopy)
     for copy in copies:

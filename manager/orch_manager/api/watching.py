@@ -22,7 +22,7 @@ from orch_proto.objects_pb2 import Node
 from orch_rpc.batching import by_size
 from orch_rpc.errors import Unavailable
 
-#: Each is about a hundred tasks, which hold up the event loop for a few milliseconds.
+#: The size of a batch is about a hundred tasks, which block the event loop for a few milliseconds.
 _BATCH_BYTES: Final = 32 * 1024
 _BATCH_EVENTS: Final = 100
 _ACTIONS: Final = {
@@ -33,7 +33,9 @@ _ACTIONS: Final = {
 
 
 async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent]:
-    """Streams events until the client disconnects. The caller must pass a read barrier first.
+    """Streams the objects that match a request, an end-of-snapshot marker, and then every change to them.
+
+    It runs until the client disconnects. The caller must pass a read barrier first.
 
     Raises:
         Unavailable: the client reads too slowly, or the manager is stopping.
@@ -66,7 +68,7 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
         start, selected = await in_thread(store, snapshot)
         for message in messages(WatchAction.WATCH_ACTION_SNAPSHOT, ((start, item) for item in selected)):
             yield message
-        selected.clear()  # the watch may outlive these versions by days
+        selected.clear()  # Free the snapshot, because the watch may outlive these versions of the objects by days.
         yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT_END, index=start)
         async for first in events:
             changes = []
@@ -81,7 +83,7 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
                     continue
                 if is_visible(store, versions[0]):
                     changes.append((_ACTIONS[event.action], (event.index, versions[0])))
-                else:  # It has gone to another owner.
+                else:  # The object has passed to another owner, so for this caller it is removed.
                     changes.append((WatchAction.WATCH_ACTION_REMOVED, (event.index, versions[-1])))
             for action, group in groupby(changes, key=itemgetter(0)):
                 for message in messages(action, map(itemgetter(1), group)):

@@ -1,7 +1,7 @@
-"""Audit records on disk, as JSON lines in `<category>.<first sequence number>.jsonl`.
+"""Stores audit records on disk, as JSON lines in `<category>.<first sequence number>.jsonl`.
 
-Each category rotates separately, so a flood in one cannot erase another. Files are never renamed, which lets a thread
-read them while the event loop appends.
+Each category rotates separately, so a flood of records in one category cannot erase those of another. Files are never
+renamed, which lets a thread read them while the event loop appends.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _FIELDS: Final = tuple(field.name for field in AuditRecord.DESCRIPTOR.fields)
 
 
 class AuditFiles:
-    """The audit records in `directory`. A file is rotated before it exceeds `file_bytes`."""
+    """Appends and reads the audit records in `directory`. A file is rotated before it exceeds `file_bytes`."""
 
     def __init__(self, directory: Path, *, file_bytes: int = defaults.AUDIT_FILE_BYTES) -> None:
         self._directory = directory
         self._file_bytes = file_bytes
         self._current = {category: paths[-1] for category, paths in self._by_category().items()}
-        #: Sequence numbers track the clock in microseconds, but never decrease.
+        #: The sequence number of the newest record. These numbers follow the clock in microseconds, but never decrease.
         self.last_sequence = max(map(_last_sequence, self._current.values()), default=0)
 
     def append(self, category: str, record: AuditRecord) -> None:
-        """Gives a record its sequence number and writes it.
+        """Assigns the next sequence number to an audit record, and appends the record to its category's file.
 
         Raises:
             OSError: the record could not be written.
@@ -52,7 +52,10 @@ class AuditFiles:
             file.write(b"\n" + line if is_torn else line)
 
     def read(self, after: int, until: int) -> list[AuditRecord]:
-        """Returns the first page of records with `after < sequence <= until`. Skips damaged lines."""
+        """Returns the first page of audit records with `after < sequence <= until`, oldest first.
+
+        It merges all categories, and skips damaged lines.
+        """
         categories = [_records(paths, after) for paths in self._by_category().values()]
         merged = heapq.merge(*categories, key=lambda record: record.sequence)
         return [record for record in islice(merged, defaults.AUDIT_PAGE_RECORDS) if record.sequence <= until]
@@ -86,7 +89,7 @@ def _last_sequence(path: Path) -> int:
 
 
 def _lines(path: Path) -> Iterator[tuple[int, bytes]]:
-    with suppress(FileNotFoundError):  # removed by a rotation
+    with suppress(FileNotFoundError):  # A rotation may have removed the file.
         for line in path.read_bytes().splitlines():
             if match := _SEQUENCE.match(line):
                 yield int(match[1]), line

@@ -1,4 +1,4 @@
-"""Writes a manager's audit entries. If a caller floods it with denied calls, the excess is only counted."""
+"""Writes a manager's audit log, with a rate limit: a caller's excess of denied calls is only counted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from orch_rpc.errors import Denial
 from orch_support import loggers
 
 _log = loggers.get("audit")
-#: Caller and method. The address is excluded so that anonymous callers cannot create unlimited keys.
+#: The key of the rate limit: the caller and the method. The address is excluded so that anonymous callers cannot create
+#: unlimited keys.
 _Key = tuple[str, str]
 
 
@@ -38,7 +39,10 @@ class AuditLog:
         self._last_suppressed: dict[_Key, AuditEntry] = {}
 
     def record(self, entry: AuditEntry) -> None:
-        """Records an entry. Only denials and failed anonymous calls are subject to the rate limit."""
+        """Writes an entry to the audit log, unless the rate limit suppresses it.
+
+        Only denials and failed anonymous calls are subject to the rate limit.
+        """
         is_anonymous_failure = entry.caller.kind is CallerKind.ANONYMOUS and entry.outcome != "OK"
         if entry.denial or is_anonymous_failure:
             entry = replace(entry, denial=entry.denial or Denial.NOT_PERMITTED)
@@ -50,7 +54,7 @@ class AuditLog:
         self._write(entry)
 
     def end_window(self) -> None:
-        """Records how many entries were suppressed, and resets the rate limit."""
+        """Ends a window of the rate limit: logs how many audit entries were suppressed, and resets the counts."""
         for key, last in self._last_suppressed.items():
             text = f"{self._failures[key] - defaults.AUDIT_DENIALS} more denials; the last: {last.action.text}"
             self._write(replace(last, outcome="SUPPRESSED", action=replace(last.action, text=text)))

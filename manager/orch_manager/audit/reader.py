@@ -31,7 +31,11 @@ class AuditReader:
         self._peers = peers
 
     async def page(self, request: AuditLogRequest) -> AuditLogResponse:
-        """Returns the oldest records after the request's cursors, and names the managers that did not answer."""
+        """Returns the next page of audit records from all managers, oldest first.
+
+        The request's cursors give the last sequence number that the client has from each manager. The response has the
+        advanced cursors, and names the managers that did not answer.
+        """
         response = AuditLogResponse(cursors=request.cursors)
         forwarded = AuditLogRequest(since_unix_ms=request.since_unix_ms, cursors=request.cursors, local_only=True)
         found = [(self._node_id, record) for record in await self._own_records(request)]

@@ -1,4 +1,4 @@
-"""Keeps the members of a team to its image names."""
+"""Restricts the members of a team to the image names that belong to the team."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ from orch_support.clock import now_unix_ms
 
 
 def confine_image_call(reader: StoreReader, caller: Caller, call: RelayCall) -> None:
-    """Checks the image names in a call, and attaches the scope so that the node can check archives and builds.
+    """Checks that a relay call names an image only with a name that the caller's team may use.
+
+    It also adds the team and its reserved image names to the call, so that the node can check the names in archives and
+    builds.
 
     Raises:
-        PermissionDenied: the call assigns a name outside the scope.
+        PermissionDenied: the call assigns an image name that is not the team's.
     """
     scope = ImageScope(caller.team, tuple(team_of(reader, caller.team).reserved_images))
     call.team = scope.team
@@ -33,9 +36,11 @@ def confine_image_call(reader: StoreReader, caller: Caller, call: RelayCall) -> 
 
 
 def drop_chosen_pins(container: ContainerSpec, stored: ContainerSpec) -> None:
-    """Drops the pins that neither the manager nor an image's registry has given, so that those names are resolved.
+    """Clears the image digests that a team member has chosen in `container`, so that those names are resolved.
 
-    A node that fetches a pinned image stores it under the name in the spec, which need not be one of the team's.
+    A digest is kept if the `stored` spec already has it, or if the image's registry could have supplied it. Any other
+    digest is unsafe, because a node that fetches a pinned image stores it under the name in the spec, which need not be
+    one of the team's names.
     """
     chosen = _local_pins(container) - _local_pins(stored)
     if (_full_name(container.image), container.image_digest) in chosen:
@@ -46,7 +51,10 @@ def drop_chosen_pins(container: ContainerSpec, stored: ContainerSpec) -> None:
 
 
 def _local_pins(container: ContainerSpec) -> set[tuple[str, str]]:
-    """Returns the name and the pin of each pinned image, unless the image's own registry could have given that pin."""
+    """Returns (name, digest) for each of a container's images that is not pinned to its own registry.
+
+    These are the pins, such as image IDs, that resolving the name in its registry could not have produced.
+    """
     pins = set()
     for item in all_images(container):
         pin = item.image_digest
@@ -57,6 +65,6 @@ def _local_pins(container: ContainerSpec) -> set[tuple[str, str]]:
 
 
 def _full_name(reference: str) -> str:
-    """Returns the short form of a reference with its tag, and with its digest if it has one."""
+    """Returns an image reference in its short form, with its tag, and with its digest if it has one."""
     _, at_sign, digest = reference.partition("@")
     return tagged_name(reference) + at_sign + digest

@@ -1,4 +1,7 @@
-"""Finds the object that a caller means, among those that the caller may see. See `orch_model.name_resolution`."""
+"""Resolves the names and IDs in requests to objects, among those that the caller may see.
+
+`orch_model.name_resolution` has the rules for matching.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,9 @@ _Filter = Callable[[StoreObject], bool]
 
 
 def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
-    """Returns the object of a kind with an ID, a name, a short name or an ID prefix.
+    """Returns the object of a kind that `reference` names, among those that the current caller may see.
+
+    The reference may be an ID, a name, a short name (without the stack's prefix) or an ID prefix.
 
     Raises:
         NotFound: nothing that the caller may see matches.
@@ -41,7 +46,7 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
         return reader.all(Cluster)[0]
     found = _one(reader, kind, reference)
     is_container = isinstance(found, Service) and is_standalone(found)
-    if kind is Task and is_container:  # a container's name also stands for its current run
+    if kind is Task and is_container:  # A standalone container's name also refers to its current task.
         runs = current_tasks(found.id, reader.find(Task, service_id=found.id))
         if runs:
             found = runs[0]
@@ -51,9 +56,11 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
 
 
 def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
-    """Returns the ID and the tasks of the service that a target names, or an empty ID and the task that it names.
+    """Resolves the target of a command such as logs or exec, which is a service or a task.
 
-    A short name such as ``web.1`` also returns the earlier tasks of its slot.
+    Returns:
+        For a service, its ID and all its tasks. For a task, an empty string and that task. A short name such as
+        ``web.1`` also gives the earlier tasks of its slot.
 
     Raises:
         NotFound: nothing that the caller may see matches.
@@ -69,7 +76,11 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
 
 
 def names_slot(target: str, task: Task) -> bool:
-    """Returns whether a target that has led to a task stands for all tasks of its slot."""
+    """Returns whether `target`, which has resolved to `task`, means all tasks of that task's slot.
+
+    A short name such as ``web.1`` does. An ID, or a name that starts with the service's full name, means only that
+    task.
+    """
     return not any(each.startswith(target) for each in _ids_of(task)) and not target.startswith(f"{task.service_name}.")
 
 
@@ -83,7 +94,11 @@ def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: s
 
 
 def _one(reader: StoreReader, kind: Kind, reference: str, label: str = "") -> StoreObject:
-    """Returns the only match. Services and tasks are searched together, so that neither can shadow the other."""
+    """Returns the only visible object that matches a reference, or raises NotFound or InvalidArgument.
+
+    Services and tasks are searched together, so that neither can shadow the other. The result may therefore be a
+    service where `kind` is Task, or the reverse.
+    """
     what = f"cannot find {label or label_of(kind)} '{reference}'"
     if not reference:
         raise InvalidArgument(what, "no reference was given", _advice(kind))
@@ -117,11 +132,14 @@ def _objects(reader: StoreReader, reference: str, may_see: _Filter, *, kind: Kin
 
 
 def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequence[StoreObject]:
-    """Returns the best matches among services and tasks. It scans all tasks only for what may be an ID prefix."""
+    """Returns the services and tasks that best match a reference, among those that `may_see` accepts.
+
+    To stay cheap, it scans all tasks only if the reference may be an ID prefix.
+    """
     exact = reader.get(Service, reference) or reader.get(Task, reference)
     if exact is not None and may_see(exact):
         return [exact]
-    # The name of a service may have dots, so any of them may be the one before a slot.
+    # A service's name may contain dots, so any dot in the reference may be the one that precedes the slot.
     heads = [*(head for head, _ in splits(reference)), reference]
     services = [each for head in heads for each in reader.find(Service, name=head) if may_see(each)]
     with_short_name = _by_short_name(reader, [head for head in heads if not _is_taken(head, services)], may_see)
@@ -144,7 +162,7 @@ def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequenc
             return Names((item.id,))
         node = None if item.slot else reader.get(Node, item.node_id)
         slots = [slot_of(item)]
-        if node is not None:  # a global task's slot is its node's ID, for which the host name may stand
+        if node is not None:  # A global task's slot is its node's ID, and the node's host name may be used instead.
             slots.append(node.description.hostname)
         full = (task_name(item), *(f"{item.service_name}.{slot}" for slot in slots))
         short = tuple(f"{short_names[item.service_id]}.{slot}" for slot in slots if item.service_id in short_names)
@@ -165,23 +183,27 @@ def _with_id_prefix(reader: StoreReader, prefix: str) -> Iterator[Service | Task
 
 
 def _ids_of(item: Service | Task) -> tuple[str, ...]:
-    """Returns an object's ID, followed by the ID of the container that it owns, if any."""
+    """Returns the ID of a service or task, followed by the Docker ID of the container that it represents, if any."""
     # A standalone container keeps its ID over all its runs. Every other task is a container of its own.
     owns_container = is_standalone(item) if isinstance(item, Service) else not is_standalone(item)
     return (item.id, docker_id(item.id)) if owns_container else (item.id,)
 
 
 def _is_taken(name: str, services: Sequence[Service]) -> bool:
-    """Returns whether a name cannot be a short one, because it is the full name of a service or of a global task.
+    """Returns whether `name` is the full name of one of `services`, or has the form of a global task's name.
 
-    That holds even while there is no such task, so neither `bank_db.2` nor `bank_log.node-1` leads to another stack.
+    Such a name is never read as a short name, which is a service's name without its stack's prefix. That applies even
+    while the task does not exist, so neither `bank_db.2` nor `bank_log.node-1` can resolve to another stack.
     """
     is_service = name in map(name_of, services)
     return is_service or any(is_global(each) and name.startswith(f"{name_of(each)}.") for each in services)
 
 
 def _by_short_name(reader: StoreReader, names: Sequence[str], may_see: _Filter) -> list[tuple[str, Service]]:
-    """Returns the services that have one of these names in their stack, each after that name."""
+    """Returns (short name, service) for each visible service whose short name is in `names`.
+
+    A short name is the service's name without its stack's prefix, such as `web` for `shop_web`.
+    """
     if not names:
         return []
     suffixes = tuple(f"_{name}" for name in names)
@@ -200,7 +222,11 @@ def _advice(kind: Kind) -> str:
 
 
 def _not_found(kind: Kind, reference: str, denial: Denial | None = None, label: str = "") -> NotFound:
-    """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
+    """Returns the NotFound error for a reference that matches no object that the caller may see.
+
+    The message is the same whether the object is missing or hidden. Only `denial`, which goes to the audit log, tells
+    the two apart.
+    """
     label = label or label_of(kind)
     why = f"no {label} has this name or ID"
     advice = _advice(kind)

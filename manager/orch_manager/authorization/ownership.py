@@ -1,4 +1,8 @@
-"""What the members of a team see: its objects, the networks that it may join, the nodes and the cluster."""
+"""Decides which objects a caller may see.
+
+The members of a team see the team's objects, the networks that it may join, the nodes and the cluster. Callers without
+a team see everything.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,10 @@ HIDDEN_SERVICE: Final = "a service outside your stacks"
 
 
 def resolve_team(reader: StoreReader, caller: Caller) -> str:
-    """Implements `ServerPolicy.resolve_team` for a manager."""
+    """Returns the name of the existing team that a caller's certificate or socket refers to.
+
+    This implements `ServerPolicy.resolve_team` for a manager. Raises PermissionDenied if there is no such team.
+    """
     team = stated_team(all_teams(reader), caller.team)
     if team is None:
         raise without_team(caller)
@@ -56,7 +63,11 @@ def is_visible(reader: StoreReader, item: StoreObject) -> bool:
 
 
 def is_name_visible(reader: StoreReader, kind: Kind, name: str) -> bool:
-    """Returns whether the current caller may know of what has a name."""
+    """Returns whether the current caller may see the object of a kind with this name, even if there is none.
+
+    A team member may if the object belongs to the team, or would belong to it because of its name. Other callers always
+    may.
+    """
     team = current_call().caller.team
     return not team or owner_by_name(reader, kind, name) == team
 
@@ -81,7 +92,10 @@ def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate
 
 
 def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
-    """Filters a node's response, removing the volumes and tasks that the current caller may not read."""
+    """Removes other owners' volumes, task statistics and usage from a node's response, in place.
+
+    It changes nothing unless the current caller is a member of a team.
+    """
     team = current_call().caller.team
     if not team:
         return
@@ -100,6 +114,7 @@ def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
         if task is None or task.team != team:
             del stats[index]
     for index in reversed(range(len(series))):
-        service = reader.get(Service, series[index].service_id)  # a finished task may be gone from the store
+        # Check the service, because a finished task may be gone from the store.
+        service = reader.get(Service, series[index].service_id)
         if service is None or service.team != team:
             del series[index]

@@ -1,9 +1,10 @@
-"""Authorises the requests of a team's members: they create, change and enter only the team's objects.
+"""Authorises the requests of a team's members, who may create, change and enter only the team's objects.
 
 What those objects may use does not depend on the caller, and `admission.permissions` checks it.
-The `scope` in a method's row says whether it needs a check. If that check is missing here, the call is denied.
 
-Each check resolves references exactly as its handler does. Handlers that resolve them later use `check_again`.
+The `scope` of a method in `orch_rpc.method_access` says whether it needs a check. If it does and this module has none,
+the call is denied. Each check resolves references exactly as its handler does. Handlers that resolve them later use
+`check_again`.
 """
 
 from __future__ import annotations
@@ -39,16 +40,24 @@ _Result = TypeVar("_Result")
 
 
 def check_again(reader: StoreReader, request: Any) -> None:
-    """Authorises the current call's request on the state that its handler uses. The interceptor saw an earlier one."""
+    """Authorises a team member's request again, against the state that its handler is about to use.
+
+    This prevents a TOCTOU race, because the interceptor has checked the request against an earlier state. It does
+    nothing for callers without a team.
+
+    Raises:
+        PermissionDenied: the request reaches outside the caller's team.
+    """
     call = current_call()
     if call.caller.team:
         TeamScope(reader)(call.caller, call.method, request)
 
 
 def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
-    """Wraps a write so that it runs as the current call, and is authorised again inside its transaction.
+    """Wraps a transaction function so that it runs in the current call's context and re-authorises the request.
 
-    While a write is queued, a name can be reassigned to another object or start to match another object's ID prefix.
+    Checking again inside the transaction prevents a TOCTOU race: while a write is queued, a name can be reassigned to
+    another object or start to match another object's ID prefix.
     """
     call = current_call()
     context = contextvars.copy_context()
@@ -62,11 +71,15 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
 
 
 class TeamScope:
-    """The implementation of `ServerPolicy.check_scope` for a manager."""
+    """Checks that a team member's request touches only the team's objects.
+
+    This is the manager's implementation of `ServerPolicy.check_scope`.
+    """
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
-        #: By the type of the request, so that a write and its plan share one check.
+        #: The check for each type of request. Keying by type instead of method lets a write and its plan share one
+        #: check.
         self._checks: dict[type, Callable[[str, Any], None]] = {
             control.ApplyStackRequest: self._apply,
             control.DiffStackRequest: self._named_stack,
@@ -99,7 +112,8 @@ class TeamScope:
         for setting in escalations(request):
             why = f"it requests {setting}, which no team may"
             advice = "ask an admin to do it, or leave that out"
-            what = cannot(method, request, partial(find_for_audit, self._reader))  # its objects are the team's
+            # The error may name the objects, because the check above has shown that they are the team's.
+            what = cannot(method, request, partial(find_for_audit, self._reader))
             raise PermissionDenied(what, why, advice, denial=Denial.PRIVILEGES)
 
     # ---- requests ------------------------------------------------------------------------------------
@@ -133,7 +147,8 @@ class TeamScope:
         current = resolve(self._reader, kind_of(request.kind), request.id)
         self._require_object(team, current)
         if field := request.spec.WhichOneof("spec"):
-            # Other stacks find their external volumes, secrets and configs by name.
+            # Check the name in the new spec too, because other stacks find their external volumes, secrets and configs
+            # by name.
             self._definition(team, getattr(request.spec, field))
 
     def _remove(self, team: str, request: control.RemoveRequest) -> None:
@@ -152,7 +167,10 @@ class TeamScope:
             self._require_object(team, resolve(self._reader, Service, scale.service))
 
     def _call_nodes(self, team: str, request: control.CallNodesRequest) -> None:
-        """Checks changes to volumes. Nodes know who owns an anonymous one. The handler filters the responses."""
+        """Checks a team member's call to nodes: it may create only the team's volumes, and remove only anonymous ones.
+
+        The nodes check who owns an anonymous volume, and the handler filters the responses.
+        """
         if request.call.WhichOneof("call") in ("volume_remove", "volume_prune"):
             is_anonymous = request.call.HasField("volume_prune") or creator_key(request.call.volume_remove.name)
             if not is_anonymous or request.call.volume_prune.all:
@@ -167,18 +185,27 @@ class TeamScope:
             self._definition(team, spec)
 
     def _transfer_volume(self, team: str, request: control.TransferVolumeRequest) -> None:
-        """Checks the named volume. The handler checks the tasks that mount it, and the volumes that move with it."""
+        """Checks that the volume in a transfer request, and its new name if it has one, belong to the team.
+
+        The handler checks the tasks that mount the volume, and the volumes that move with it.
+        """
         if request.HasField("start"):
             self._require_names(team, Volume, [request.start.name])
         if request.start.new_name:
             self._require_names(team, Volume, [request.start.new_name])
 
     def _select_backups(self, team: str, request: BackupSelection) -> None:
-        """Checks the named volumes. Without names, the handler selects only the team's."""
+        """Checks that the volumes in a backup request belong to the team.
+
+        If the request names no volumes, the handler selects only the team's.
+        """
         self._require_names(team, Volume, request.volumes)
 
     def _logs(self, team: str, request: control.LogsRequest) -> None:
-        """Checks what exists. For the rest, the handler selects only the logs that were recorded for the team."""
+        """Checks that the existing stacks, services and tasks in a logs request belong to the team.
+
+        For names that are not found, the handler selects only the logs that were recorded for the team.
+        """
         if request.stack:
             with suppress(NotFound):
                 self._require_object(team, resolve(self._reader, Stack, request.stack))
@@ -193,7 +220,7 @@ class TeamScope:
     # ---- objects -------------------------------------------------------------------------------------
 
     def _target(self, team: str, target: str) -> None:
-        """Checks the service or task that a target names."""
+        """Checks that the service or task that `target` names belongs to the team."""
         service_id, tasks = find_target(self._reader, target)
         if service_id:
             self._require_object(team, resolve(self._reader, Service, service_id))
@@ -214,7 +241,7 @@ class TeamScope:
                 raise out_of_scope(team, f"{label_of(kind)} {name}")
 
     def _definition(self, team: str, spec: Any) -> None:
-        """Checks what decides the owner of an object: its name and its stack."""
+        """Checks that an object with this spec would belong to the team, judging by its name and its stack label."""
         kind = OWNED_KINDS.get(type(spec))
         if kind is None:
             raise out_of_scope(team, "nodes or the cluster")

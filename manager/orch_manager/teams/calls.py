@@ -1,4 +1,8 @@
-"""Sets, lists and removes teams. A write changes the state first, and fails if the result does not fit."""
+"""Handles the API calls that set, list and remove teams.
+
+A write first applies the change in its transaction, and then fails if any object would exceed its team's permissions or
+quota.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ _NAMED: Final = 20
 
 
 def list_teams(reader: StoreReader, caller: Caller) -> list[TeamSummary]:
-    """Returns the teams that a caller may see, by name."""
+    """Returns a summary of each team that a caller may see, with its stacks and usage, sorted by name."""
     summaries = []
     for name in sorted(filter(caller.may_see, all_teams(reader))):
         used = requested_usage(reader, reader.find(Service, team=name))
@@ -76,13 +80,17 @@ def list_teams(reader: StoreReader, caller: Caller) -> list[TeamSummary]:
 
 
 def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
-    """Creates a team, or replaces its permissions and quota.
+    """Creates a team, or replaces its permissions and quota, in a transaction.
+
+    With `adopt`, the team also gets the administrators' objects whose names start with the team's name. Returns those
+    objects' descriptions, and any warnings.
 
     Raises:
         InvalidArgument: a setting is not valid.
         OutOfDate: the team has changed since the client read it.
-        NotFound: a network or a stack to keep does not exist.
-        FailedPrecondition: it overlaps with another team, needs `force` or `adopt`, or something would exceed it.
+        NotFound: a network to share, or a stack that the administrators keep, does not exist.
+        FailedPrecondition: the team overlaps with another, the change needs `force` or `adopt`, or existing objects
+            would exceed the permissions or the quota.
     """
     what = f"cannot set team {request.team.name}"
     if problem := next(team_problems(request.team), ""):
@@ -118,7 +126,8 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     _check_quota(transaction, team, old, what, adopt=request.adopt)
     for name in set(team.networks) - set(old.networks):
         for network in transaction.find(Network, name=name):
-            transaction.update(copy_of(network))  # tells the team's watches of it
+            # Rewrite the network unchanged, so that the team's open watches learn that it is now visible.
+            transaction.update(copy_of(network))
     change.warnings.extend(text for text in _reliances(transaction, team.name) if text not in warned)
     change.warnings.extend(_link_warnings(old, team))
     return change
@@ -129,7 +138,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
 
     Raises:
         NotFound: there is no such team.
-        FailedPrecondition: it has members, or it has services and `force` is not set.
+        FailedPrecondition: the team has members, or it has stacks or services and `force` is not set.
     """
     name = request.name
     what = f"cannot remove team {name}"
@@ -156,7 +165,8 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     cluster.former_teams[:] = sorted({*cluster.former_teams, name})
     transaction.update(cluster)
     for service in services:
-        if socket_access(service.previous.spec.task.container):  # It would now read the whole cluster.
+        # After a rollback, the previous revision's Docker socket could now read the whole cluster.
+        if socket_access(service.previous.spec.task.container):
             edited = transaction.edit(Service, service.id)
             change.warnings.append(drop_rollback_target(edited, [Excess("a Docker socket")]))
             transaction.update(edited)
@@ -165,7 +175,11 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
 
 
 def _distrust_leftovers(transaction: Transaction, team: str) -> None:
-    """Keeps a team's services guests on others' networks, and drops the history that only its permissions held back."""
+    """Keeps the objects of a team that is being removed from gaining the administrators' rights.
+
+    The team's services remain guests on other owners' networks, where their DNS names are not trusted. The histories of
+    its stacks are dropped, because only the team's permissions limited what a rollback could restore.
+    """
     for network_id, names in guest_names(transaction, transaction.find(Service, team=team)).items():
         network = transaction.edit(Network, network_id)
         network.formerly_shared_with[:] = sorted(names.union(network.formerly_shared_with))
@@ -181,7 +195,10 @@ def _members(reader: StoreReader, name: str) -> list[str]:
 
 
 def _reliances(reader: StoreReader, team: str) -> Iterator[str]:
-    """Describes where the administrators rely on any team, and other teams on this one."""
+    """Yields warnings about objects that a team's members control, and that other owners rely on.
+
+    They cover what the administrators' services use of any team, and the networks of `team` that other teams may join.
+    """
     specs = [service.spec for service in reader.all(Service) if not service.team and not service.pending_delete]
     yield from reliance_warnings(reader, specs)
     for guest in all_teams(reader).values():
@@ -203,7 +220,7 @@ def _quota(team: Team) -> list[int | None]:
 
 
 def _completed(requested: Team, old: Team) -> Team:
-    """Returns a team in normal form, with the fields that the manager sets."""
+    """Returns a normalised copy of a requested team, with the fields that only the manager sets taken from `old`."""
     team = copy.deepcopy(requested)
     team.privileges[:] = sorted(set(map(normalize, team.privileges)))
     for values in (team.domains, team.networks, team.constraints):
@@ -243,7 +260,10 @@ def _check_risks(team: Team, old: Team, what: str, *, force: bool) -> list[str]:
 
 
 def _lost_directories(old: Team, team: Team) -> list[str]:
-    """Returns where a team can no longer write. Nodes cannot tell its links there from an administrator's."""
+    """Returns the host directories that a team could write to with its `old` permissions, but not with the new.
+
+    These are a risk, because nodes cannot tell the symlinks that the team has left there from an administrator's.
+    """
     return [path for path, may_write in directories_of(old) if may_write and not allows_privilege(team, BIND + path)]
 
 
@@ -264,7 +284,10 @@ def _link_warnings(old: Team, team: Team) -> Iterator[str]:
 
 
 def _existing(reader: StoreReader, team: str) -> set[str]:
-    """Describes what has a new team's names. Volumes, images and shared networks need not have a record."""
+    """Returns descriptions of the existing things whose names a new team would own, such as "volume shop_data".
+
+    Volumes, images and shared networks need not exist as stored objects, so references to them are searched too.
+    """
     found = {describe_object(item) for item in top_level_objects(reader) if starts_with_team(name_of(item), team)}
     if team in cluster_of(reader).former_teams:
         found.add(f"any events, images, backups, build caches and anonymous volumes of an earlier team {team}")
@@ -279,7 +302,12 @@ def _existing(reader: StoreReader, team: str) -> set[str]:
 
 
 def _adopt(transaction: Transaction, team: Team, kept_names: Collection[str], what: str) -> list[str]:
-    """Gives a team what has its names, and replaces its reserved names. Describes what it gets."""
+    """Gives a team the administrators' objects whose names start with its name, and returns their descriptions.
+
+    The objects in `kept_names` stay with the administrators, together with the secrets, configs and volumes that they
+    use. The team's reserved names, which look like the team's but stay with the administrators, are recomputed in
+    place.
+    """
     named = [item for item in top_level_objects(transaction) if starts_with_team(name_of(item), team.name)]
     candidates = [item for item in named if not item.team]
     kept: list[Named] = [item for item in candidates if name_of(item) in kept_names]
@@ -287,7 +315,8 @@ def _adopt(transaction: Transaction, team: Team, kept_names: Collection[str], wh
         why = f"{missing[0]} is not one of the administrators' stacks or other objects with the team's names"
         raise NotFound(what, why, "see orch stack ls")
     kept += used_by(transaction, kept, candidates)
-    # A stack with another name may have defined a volume with one of the team's.
+    # A volume stays where it is if a stack with an unrelated name defines it, even if the volume has one of the team's
+    # names.
     stack_ids = {item.id for item in named}
     kept += [item for item in transaction.all(Volume) if item.stack_id and item.stack_id not in stack_ids]
     given = [item for item in named if item not in kept]
@@ -307,11 +336,11 @@ def _transfer(transaction: Transaction, items: Sequence[Named], owner: str, what
 
 
 def _problems(reader: StoreReader) -> set[str]:
-    """Describes what exceeds a team's permissions.
+    """Returns a description of each object of any team that exceeds that team's permissions.
 
-    One team's ports and names are taken from the others, so all teams are checked.
-
-    A spec may still name what its team has removed, such as a container's volume. That must not block other changes.
+    All teams are checked, because the ports and names that one team gets are taken from the others. Callers compare the
+    results before and after a change, because a spec may still name something that its team has removed, such as a
+    container's volume, and that must not block other changes.
     """
     owned = (member for item in top_level_objects(reader) if item.team for member in with_members(reader, item))
     problems = set()

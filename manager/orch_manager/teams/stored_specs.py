@@ -1,4 +1,4 @@
-"""Checks what is stored and what runs against a team's permissions, after a team or an owner has changed."""
+"""Checks stored objects and running tasks against their team's permissions, after a team or an owner changes."""
 
 from __future__ import annotations
 
@@ -28,13 +28,16 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def open_tasks(reader: StoreReader, service: Service) -> list[Task]:
-    """Returns the tasks that run, may still run, or have a stopped container whose files a user can reach."""
+    """Returns a service's tasks that have not ended, or whose stopped container still has accessible files.
+
+    The second case applies only to standalone containers.
+    """
     tasks = reader.find(Task, service_id=service.id)
     return [task for task in tasks if (is_standalone(task) and task.node_id) or not task_states.is_terminal(task)]
 
 
 def active_templates(reader: StoreReader, service: Service) -> list[TaskSpec]:
-    """Returns the specs of a service's present and future tasks."""
+    """Returns the task specs that a service's existing tasks use, and those that its new tasks may get."""
     templates = [spec.task for spec in active_specs(service)]
     for task in open_tasks(reader, service):
         if task.spec not in templates:
@@ -43,7 +46,10 @@ def active_templates(reader: StoreReader, service: Service) -> list[TaskSpec]:
 
 
 def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Config | Volume) -> list[Excess]:
-    """Returns what an object of a team, or one of its tasks, has beyond the team's objects and permissions."""
+    """Returns the ways in which a team's stored object, or one of its tasks, exceeds the team's permissions.
+
+    Using another owner's objects counts too. The list is empty if the object complies.
+    """
     permissions = TeamPermissions(reader, item.team)
     if not isinstance(item, Service):
         return list(permissions.excesses(item.spec))
@@ -64,14 +70,22 @@ def stored_excesses(reader: StoreReader, item: Service | Network | Secret | Conf
 
 
 def drop_rollback_target(service: Service, excesses: list[Excess]) -> str:
-    """Removes a service's previous revision, in place, and returns the warning."""
+    """Removes a service's previous revision in place, so that the service can no longer be rolled back.
+
+    Returns a warning that says how that revision exceeded the permissions (`excesses`).
+    """
     forget_previous(service)
     why = describe_excesses("its previous revision", excesses)
     return f"service {name_of(service)} can no longer be rolled back: {why}"
 
 
 def _excluded_nodes(reader: StoreReader, service: Service, constraints: tuple[str, ...]) -> Iterator[Excess]:
-    """Yields what a team's constraints take from a service. An idle service or a job needs nodes without any task."""
+    """Yields an `Excess` for each conflict between a service and its team's placement constraints.
+
+    There is a conflict if one of its tasks or volumes is on an excluded node, or if its own constraints allow only
+    excluded nodes. Tasks alone are not enough to check, because an idle service or a job needs nodes even while it has
+    no task.
+    """
     used = [("node", task.node_id) for task in open_tasks(reader, service)]
     used += [(f"volume {copy.volume} on", copy.node_id) for copy in _needed_copies(reader, service)]
     for what, node_id in used:
@@ -86,7 +100,7 @@ def _excluded_nodes(reader: StoreReader, service: Service, constraints: tuple[st
 
 
 def _needed_copies(reader: StoreReader, service: Service) -> Iterator[VolumeCopy]:
-    """Yields the copies of volumes that a service's next tasks would wait for."""
+    """Yields the current volume copies that tie a service's future tasks to particular nodes."""
     if is_global(service) or not stays_with_volumes(service.spec.task):
         return
     for copy in reader.find(VolumeCopy, service_name=name_of(service)):
@@ -97,10 +111,12 @@ def _needed_copies(reader: StoreReader, service: Service) -> Iterator[VolumeCopy
 
 
 def check_quota_during_updates(reader: StoreReader, team: Team, what: str) -> None:
-    """Checks a new or lower memory quota against the previous revisions that can still get tasks.
+    """Checks that a team's new or lower memory quota also fits the previous revisions of its updating services.
+
+    Those revisions can still get tasks until the updates finish.
 
     Raises:
-        FailedPrecondition: those tasks could not restart under it.
+        FailedPrecondition: their tasks could not restart under the quota.
     """
     services = [copy_of(service) for service in reader.find(Service, team=team.name) if not service.pending_delete]
     updating = [service for service in services if len(active_specs(service)) > 1]
@@ -115,9 +131,11 @@ def check_quota_during_updates(reader: StoreReader, team: Team, what: str) -> No
 
 
 def fit_service(transaction: Transaction, service: Service) -> list[str]:
-    """Gives a service its owner's constraints, and drops a rollback target that does not fit. Returns warnings.
+    """Brings a stored service in line with its owner's settings, in a transaction. Returns any warnings.
 
-    An automatic rollback then needs no check. A rollback of a stack is admitted like any deploy.
+    The service and its tasks get the team's placement constraints. Its previous revision is dropped if it exceeds the
+    team's permissions, so an automatic rollback needs no check of its own. A rollback of a whole stack is admitted like
+    any deploy.
     """
     edited = copy_of(service)
     team = team_of(transaction, service.team)

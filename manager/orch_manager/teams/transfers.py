@@ -1,4 +1,4 @@
-"""Moves objects between the administrators and a team. A stack always moves whole."""
+"""Transfers the ownership of objects between the administrators and a team. A stack always moves as a whole."""
 
 from __future__ import annotations
 
@@ -41,17 +41,20 @@ def top_level_objects(reader: StoreReader) -> list[Named]:
 
 
 def with_members(reader: StoreReader, item: Named) -> list[Named]:
-    """Returns an object, followed by its members if it is a stack."""
+    """Returns a list with an object and, if it is a stack, its services, networks, secrets, configs and volumes."""
     return [item, *(member for kind in _MEMBER_KINDS for member in reader.find(kind, stack_id=item.id))]
 
 
 def describe_object(item: Named) -> str:
-    """Returns the kind and the name, as in "stack shop"."""
+    """Returns an object's kind and name for use in a message, such as "stack shop"."""
     return mention(item.spec) if isinstance(item, Service) else f"{label_of(type(item))} {name_of(item)}"
 
 
 def set_owner(transaction: Transaction, item: Named, owner: str) -> None:
-    """Gives an object, with its members and their tasks, to another owner. No task is replaced."""
+    """Sets the owning team of an object and its tasks, including all members if it is a stack.
+
+    No task is replaced.
+    """
     for member in with_members(transaction, item):
         parts: list[Owned] = [member, *transaction.find(Task, service_id=member.id)]
         for part in parts:
@@ -61,7 +64,7 @@ def set_owner(transaction: Transaction, item: Named, owner: str) -> None:
 
 
 def _possible_templates(reader: StoreReader, service: Service) -> list[TaskSpec]:
-    """Returns the specs of a service's present and future tasks, and the one that a rollback would bring back."""
+    """Returns the task specs of a service's existing and future tasks, and the one that a rollback would restore."""
     return [*active_templates(reader, service), service.previous.spec.task]
 
 
@@ -70,7 +73,11 @@ def _services_in(reader: StoreReader, items: Iterable[Named]) -> list[Service]:
 
 
 def guest_names(reader: StoreReader, services: Iterable[Service]) -> dict[str, set[str]]:
-    """Returns the entries of `Network.formerly_shared_with` that keep services guests without a team, by network ID."""
+    """Returns the names to add to `Network.formerly_shared_with` when services lose their team, by network ID.
+
+    A service is a guest on another owner's network, where its DNS names are not trusted. Recording the name of its
+    stack, or its own name, keeps it a guest after its team has been removed.
+    """
     guests: dict[str, set[str]] = {}
     for service in services:
         for task in _possible_templates(reader, service):
@@ -81,13 +88,19 @@ def guest_names(reader: StoreReader, services: Iterable[Service]) -> dict[str, s
 
 
 def has_owners_socket(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service has a Docker socket whose rights are those of its owner. An open one keeps them."""
+    """Returns whether a service mounts a Docker socket whose rights come from the service's owner.
+
+    Such a service cannot change its owner, because a socket that is already open keeps the old rights.
+    """
     sockets = (socket_access(task.container) for task in active_templates(reader, service))
     return any(access is not None and (service.team or not access.team) for access in sockets)
 
 
 def used_by(reader: StoreReader, dependents: Iterable[Named], among: Iterable[Named]) -> list[Named]:
-    """Returns those of some objects that are secrets, configs or volumes of certain stacks and services."""
+    """Returns the secrets, configs and volumes in `among` that the stacks and services in `dependents` use.
+
+    A use by a previous revision counts too.
+    """
     ids, volumes = set[str](), set[str]()
     for service in _services_in(reader, dependents):
         ids |= used_ids(service.spec) | used_ids(service.previous.spec) | kept_secret_ids(service)
@@ -103,12 +116,15 @@ def used_by(reader: StoreReader, dependents: Iterable[Named], among: Iterable[Na
 
 
 def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Sequence[Named]) -> None:
-    """Adds to a team's reserved names what the objects that stay with the administrators need.
+    """Reserves the names that the administrators' `kept` objects need, so that a team cannot use them.
+
+    A reserved name looks like one of the team's names, but stays with the administrators.
 
     Args:
         reader: the cluster state.
-        team: edited in place.
-        kept: top-level objects. Their names stay theirs even after a removal, as do their volumes and image names.
+        team: the team, whose `reserved_names` and `reserved_images` are extended in place.
+        kept: the top-level objects that stay with the administrators. Their names stay reserved even after their
+            removal, as do the names of their volumes and images.
         given: the top-level objects that the team has or gets.
     """
     names, images = set(team.reserved_names), set(team.reserved_images)
@@ -116,7 +132,7 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Seque
     own |= _mounted_volumes(reader, given)
     for item in kept:
         start = f"{name_of(item)}_"
-        # A stack keeps the names of its future members too, unless that would take one from the team.
+        # Reserve the names of a stack's future members too, unless that would cover a name that the team uses.
         if isinstance(item, Stack) and not any(name.startswith(start) for name in own):
             names.add(f"{start}*")
             images.add(f"{start}*")
@@ -131,7 +147,11 @@ def reserve(reader: StoreReader, team: Team, kept: Iterable[Named], given: Seque
 
 
 def free_reserved_names(reader: StoreReader, team: Team, given: Sequence[Named]) -> None:
-    """Frees a team's reserved names. Those that unrelated stacks use stay reserved, unless `given` mounts them."""
+    """Removes the entries from a team's reserved names and images, in place, so that the team can use them.
+
+    A name stays reserved if a stack or object with an unrelated name uses it, unless it names a volume that the objects
+    in `given` mount.
+    """
     others = [item for item in top_level_objects(reader) if not starts_with_team(name_of(item), team.name)]
     used = Team(name=team.name)
     reserve(reader, used, others, ())
@@ -141,13 +161,18 @@ def free_reserved_names(reader: StoreReader, team: Team, given: Sequence[Named])
 
 
 def volume_patterns(reader: StoreReader, service: Service) -> set[str]:
-    """Returns the names of a service's volumes. One with a placeholder for a task or a node ends there, with "*"."""
+    """Returns the names of the volumes that a service mounts, including those of its previous revision.
+
+    A name with a template placeholder for the task or the node becomes a pattern: it is cut off at the placeholder, and
+    ends with "*".
+    """
     patterns = set()
     for spec in _possible_templates(reader, service):
         for source in _volume_sources(spec):
             named = _SERVICE_NAME.sub(name_of(service), source)
             patterns.add(re.sub(r"(?s)\{\{.*", "*", named))
-    if "*" in patterns:  # That would be every team's volumes, so take the names that its tasks have.
+    # A bare "*" would match every team's volumes, so use the actual names in the service's tasks instead.
+    if "*" in patterns:
         patterns.remove("*")
         for task in reader.find(Task, service_id=service.id):
             node = NodeFacts.of(reader.get(Node, task.node_id) or Node())

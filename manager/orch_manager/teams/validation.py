@@ -1,4 +1,4 @@
-"""Checks a team's settings on their own, and against those of the other teams."""
+"""Validates a team's settings, and finds overlaps with the settings of other teams."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orch_proto.specs_pb2 import Team
 
 
 def team_problems(team: Team) -> Iterator[str]:
-    """Yields the settings that are not valid."""
+    """Yields a message for each of a team's settings that is not valid."""
     yield from filter(None, [team_name_problem(team.name), *map(privilege_problem, team.privileges)])
     if ADMIN_SOCKET in team.privileges:
         yield f"a team's socket acts as that team, so it cannot have {ADMIN_SOCKET}"
@@ -23,7 +23,7 @@ def team_problems(team: Team) -> Iterator[str]:
         if not is_valid_host(domain):
             yield f"{domain!r} is not a valid domain: write '*.example.com' or a host"
     for item in team.ports:
-        if item.first > item.last:  # The range 0-0 allows no port.
+        if item.first > item.last:  # The range 0-0 is valid, and allows no port.
             yield f"{item.first}-{item.last} is not a valid port range: write 8000-8099"
     for text in team.constraints:
         try:
@@ -33,7 +33,10 @@ def team_problems(team: Team) -> Iterator[str]:
 
 
 def overlaps(team: Team, other: Team) -> Iterator[str]:
-    """Yields what two teams would have in common. They may only read the same directories."""
+    """Yields a message for each overlap between two teams' names, host directories, domains and ports.
+
+    Directories may overlap if both teams can only read them.
+    """
     if starts_with_team(team.name, other.name) or starts_with_team(other.name, team.name):
         yield f"its names overlap with those of team {other.name} ({team_names(other.name)})"
     for (path, writes), (theirs, they_write) in product(directories_of(team), directories_of(other)):

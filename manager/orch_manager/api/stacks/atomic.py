@@ -1,4 +1,4 @@
-"""Rolls back the atomic releases that fail. `releases.atomic` has the rules."""
+"""Rolls a stack back automatically when a deploy with `--atomic` fails. `releases.atomic` has the rules."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ _log = loggers.get("control")
 _METHOD: Final = "Control/ApplyStack"
 _CHECK_S: Final = 0.5
 _RETRY_S: Final = 5
-#: How long a waiting client gets to read the output of a failed task that the rollback deletes.
+#: The delay before a rollback that deletes a failed task, so that a waiting client can read the task's output.
 _LAST_OUTPUT_S: Final = 3
-#: How long the nodes get to report their tasks and images to a new leader.
+#: How long a new leader waits for the nodes to report their tasks and images, before it lets a release time out or
+#: gives up on a rollback.
 _RECONNECT_S: Final = 30
 
 
 class AtomicRollbacks:
-    """The leader's service that follows each open atomic release."""
+    """The leader's background service that watches atomic releases, and rolls back those that fail or time out."""
 
     def __init__(self, store: Store, stacks: StackApi, clock: Clock) -> None:
         self._store = store
@@ -45,7 +46,7 @@ class AtomicRollbacks:
         self._clock = clock
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Follows every atomic release until it has succeeded or is rolled back. Runs until cancelled."""
         followed: set[tuple[str, int]] = set()
 
         def follow(stack: Stack, grace_s: float) -> None:
@@ -71,7 +72,7 @@ class AtomicRollbacks:
                 await self._step(stack, is_informed=self._clock.monotonic_s() >= informed_s)
             except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(_RETRY_S)
-            except Exception as error:  # one stack must not stop the leader
+            except Exception as error:  # An error in one stack must not stop the leader.
                 _log.exception("stack.rollback_failed", error, stack=name_of(stack))
                 await asyncio.sleep(_RETRY_S)
 
@@ -90,7 +91,12 @@ class AtomicRollbacks:
             await asyncio.sleep(_CHECK_S)
 
     async def _roll_back(self, stack: Stack, *, is_informed: bool) -> None:
-        """Acts as the stack's owner, so a refusal names nothing that a member of its team may not see."""
+        """Tries once to roll a stack back after its atomic release has failed, and audits the result.
+
+        The request is made as the stack's owner, so an error names nothing that a member of its team may not see. An
+        error is stored in the release as final, unless a retry may succeed: services are still stopping, or
+        `is_informed` is False because the nodes may not have reported to a new leader yet.
+        """
         release = stack.current
         name = name_of(stack)
         role = UserRole.DEPLOY if stack.team else UserRole.ADMIN
@@ -100,7 +106,7 @@ class AtomicRollbacks:
         request.spec.name = name
         request.rollback.to_release = release.atomic.fallback_release
         action = AuditAction(f"roll back stack {name} after its atomic deploy failed", f"stack {name}")
-        # A service that had to stop first keeps its name until its tasks have exited.
+        # A service that had to stop first keeps its name until its tasks have exited, which blocks the rollback.
         is_stopping = any(service.pending_delete for service in self._store.find(Service, stack_id=stack.id))
         is_recent = self._clock.unix_ms() < release.atomic.failure.at_unix_ms + defaults.REDEPLOY_WAIT_MS
         try:
@@ -133,7 +139,7 @@ class AtomicRollbacks:
 
 
 def _with_open_release(reader: StoreReader, stack_id: str, number: int) -> Stack | None:
-    """Returns a stack if it is still at this release, and the leader may still have to roll it back."""
+    """Returns the stack if its current release is `number` and may still need an automatic rollback, or None."""
     stack = reader.get(Stack, stack_id)
     if stack is None or stack.current.number != number:
         return None

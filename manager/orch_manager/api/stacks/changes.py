@@ -36,7 +36,8 @@ from orch_proto.types_pb2 import (
     SecretVariable,
 )
 
-#: How the entries of a list are told apart: the suffix of the list's key, and the fields that the suffix already shows.
+#: How the entries of a list are identified, by message type: a function that returns the suffix for an entry's key,
+#: such as `[/data]`, and the names of the fields that this suffix already shows.
 _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
     "Mount": (lambda item: f"[{item.target}]", ("target",)),
     "PortConfig": (
@@ -56,7 +57,7 @@ _ENTRIES: Final[Mapping[str, tuple[Callable[[Any], str], tuple[str, ...]]]] = {
 }
 _HIDDEN: Final = "(hidden)"
 _PLAIN: Final = re.compile(r"[^\s,\[\]{}\"']+")
-#: The longest value in characters, and how many of them come before the first difference.
+#: The most characters of a value that a plan shows, and how many of them precede the first difference.
 _LONGEST_VALUE: Final = 100
 _CONTEXT: Final = 30
 _LONGEST_ROUTE: Final = 250
@@ -65,38 +66,43 @@ _LONGEST_ROUTE: Final = 250
 class _Difference(NamedTuple):
     #: The path of the field in the spec.
     path: str
-    #: Its key in a stack file.
+    #: The field's key in a stack file.
     key: str
     before: str
     after: str
 
 
 def _replacing_parts(old: Message, new: Message) -> tuple[str, ...]:
-    """Returns the paths of the changed parts that replace all tasks, each with a final dot."""
+    """Returns the paths of the changed fields of a service's spec that cause all tasks to be replaced.
+
+    Each path ends with a dot, for prefix matching. The result is empty for other kinds of spec.
+    """
     if not isinstance(old, ServiceSpec) or not isinstance(new, ServiceSpec):
         return ()
     if new.HasField("schedule"):
-        return ()  # a run in progress keeps its tasks
+        return ()  # A scheduled job's run in progress keeps its tasks.
     return tuple(f"{path}." for path, effect in effects.changes(old, new).items() if effect == EFFECT_REPLACES)
 
 
 def field_changes(old: Message, new: Message, names: Mapping[str, str] = MappingProxyType({})) -> list[FieldChange]:
-    """Returns the settings that differ. Long values are shortened, and those that often hold passwords are hidden.
+    """Returns the settings that differ between two specs, under their keys in a stack file.
+
+    Long values are shortened, and values that often contain passwords are hidden.
 
     Args:
-        old: a spec.
+        old: the spec before the change.
         new: a spec of the same type.
         names: the names of networks, by ID.
     """
     changes = []
     replacing = _replacing_parts(old, new)
     for difference in _differences("", "", old, new, names):
-        # A route has many options, and its access rules must not fall off the end.
+        # A route has many options, so it gets more room to keep its access rules from being cut off.
         longest = _LONGEST_ROUTE if difference.key.startswith("x-orch.routes") else _LONGEST_VALUE
         before, after = _shortened(difference.before, difference.after, longest)
         restarts = f"{difference.path}.".startswith(replacing)
         changes.append(FieldChange(path=difference.key, old_value=before, new_value=after, restarts_tasks=restarts))
-    # The pod's revision has no key, so nothing else would explain why these tasks are replaced.
+    # The pod's revision has no key in a stack file, so nothing else would explain why these tasks are replaced.
     if "task.pod_revision." in replacing and not any(change.restarts_tasks for change in changes):
         changes.append(
             FieldChange(path="tasks", old_value="running", new_value="replaced with their pods", restarts_tasks=True)
@@ -105,13 +111,17 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
 
 
 def route_changes(old: ServiceSpec | None, new: ServiceSpec | None) -> list[FieldChange]:
-    """Returns the routes of a service that is created or removed. Its other settings are not worth listing."""
+    """Returns the changes to routes that a plan shows for a service that is created or removed.
+
+    `old` is None for a new service, and `new` is None for a removed one. The service's other settings are not worth
+    listing.
+    """
     before, after = (EndpointSpec(routes=spec.endpoint.routes if spec else ()) for spec in (old, new))
     return field_changes(before, after)
 
 
 def _shortened(before: str, after: str, longest: int) -> list[str]:
-    """Cuts long values down to the part where they begin to differ."""
+    """Returns `before` and `after`, each cut to `longest` characters around the point where they first differ."""
     values = [before, after]
     if max(len(before), len(after)) > longest:
         start = _common_length(before, after) - _CONTEXT
@@ -127,7 +137,11 @@ def _common_length(before: str, after: str) -> int:
 
 
 def _differences(path: str, key: str, old: Any, new: Any, names: Mapping[str, str]) -> Iterator[_Difference]:
-    """Compares two messages. `path` is empty or ends with a dot."""
+    """Recursively yields the differences between two protobuf messages of the same type.
+
+    `path` is the messages' field path in the spec, which is empty or ends with a dot. `key` is their key in a stack
+    file.
+    """
     if old == new:
         return
     if isinstance(old, ServiceMode) and old.WhichOneof("mode") != new.WhichOneof("mode"):
@@ -158,7 +172,10 @@ def _has_image_platforms(old: Any, new: Any) -> bool:
 
 
 def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_Difference]:
-    """Explains why tasks change although the file reads the same."""
+    """Yields the differences that replace or change tasks although the stack file reads the same.
+
+    Examples are a tag that now refers to another image, a forced restart, and a secret with new content.
+    """
     other_image = "{} (the name now refers to another image)"
     if isinstance(old, ContainerSpec) and old.image == new.image and old.image_digest != new.image_digest:
         yield _Difference(f"{path}image_digest", "image", old.image, other_image.format(new.image))
@@ -176,7 +193,7 @@ def _derived_differences(path: str, key: str, old: Any, new: Any) -> Iterator[_D
 
 
 def _has_new_content(old: Any, new: Any) -> bool:
-    """Returns whether a reference leads to another secret or config of the same name."""
+    """Returns whether a reference to a secret or config now points to another object with the same name."""
     if isinstance(old, SecretReference | SecretVariable):
         return old.secret_name == new.secret_name and old.secret_id not in ("", new.secret_id)
     return isinstance(old, ConfigReference) and old.config_id not in ("", new.config_id)
@@ -198,7 +215,7 @@ def _pair_value(path: str, name: str, pairs: dict[str, str]) -> str:
     if name not in pairs:
         return ""
     is_driver_option = path.endswith(("driver_options", "driver.options")) and name not in ("type", "device")
-    if is_driver_option or path.endswith(".env"):  # these often hold passwords
+    if is_driver_option or path.endswith(".env"):  # These values often contain passwords.
         return _HIDDEN
     return pairs[name] or '""'
 
@@ -215,7 +232,7 @@ def _entry_differences(path: str, key: str, old: Any, new: Any, names: Mapping[s
 
 
 def _entries(items: Any, names: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the entries of a list by the suffix of their key."""
+    """Returns the entries of a list, keyed by the suffix that identifies each in a plan, such as `[/data]`."""
     entries: dict[str, Any] = {}
     for index, item in enumerate(items):
         kind = item.DESCRIPTOR.name
@@ -226,14 +243,14 @@ def _entries(items: Any, names: Mapping[str, str]) -> dict[str, Any]:
             suffix = suffix_of(item)
         else:
             suffix = f"[{index}]"
-        if suffix in entries:  # a secret can be mounted twice, for example
+        if suffix in entries:  # Two entries can have the same suffix, for example if a secret is mounted twice.
             suffix += f"[{index}]"
         entries[suffix] = item
     return entries
 
 
 def _entry(item: Any) -> str:
-    """Returns a whole entry in YAML's flow style."""
+    """Formats a list entry that was added or removed, in YAML's flow style. None gives an empty string."""
     if item is None:
         return ""
     if isinstance(item, SecretVariable):
@@ -248,11 +265,12 @@ def _entry(item: Any) -> str:
 
 
 def _value(message: Any, field: Any) -> str:
-    """Returns a scalar or a list of scalars as a stack file has it, or an empty string if it is unset."""
+    """Formats a scalar field or a list of scalars as a stack file would write it. An unset field gives ""."""
     value = getattr(message, field.name)
     if field.is_repeated:
         words = (word if _PLAIN.fullmatch(word) else json.dumps(word, ensure_ascii=False) for word in map(str, value))
-        is_explicit = getattr(message, f"{field.name}_set", False)  # an empty command clears that of the image
+        # An explicitly empty command is shown, because it clears the image's command.
+        is_explicit = getattr(message, f"{field.name}_set", False)
         return f"[{', '.join(words)}]" if value or is_explicit else ""
     if not _is_set(message, field):
         return ""

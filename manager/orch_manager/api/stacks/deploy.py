@@ -81,7 +81,7 @@ _AFTER_ROLLBACK: Final = {
 
 
 class DeploymentPlanner:
-    """The computation of a single deployment.
+    """Computes which objects one deploy or rollback of a stack must create, update and delete.
 
     Args:
         reader: the cluster state; a transaction if the result will be applied.
@@ -89,7 +89,7 @@ class DeploymentPlanner:
         pins: the pinned images, by reference.
         ids: generates object IDs.
         now_ms: the Unix time recorded in releases and update statuses.
-        restored: for a rollback, the release whose spec the request has. Its images and contents are used again.
+        restored: for a rollback, the release whose spec the request has. Its images, secrets and configs are reused.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class DeploymentPlanner:
         self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
         #: Services that are written although their spec stays the same, such as for a new run or a resumed update.
         self._same_spec_updates: list[Service] = []
-        #: Services that have learned the platforms of their image. They are written even if nothing else changes.
+        #: Services whose image's platforms have only now become known. They are written even if nothing else changes.
         self._informed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
@@ -124,7 +124,7 @@ class DeploymentPlanner:
         self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
 
     def compute(self) -> Deployment:
-        """Computes the deployment.
+        """Returns the `Deployment`: the writes, planned changes and warnings of this deploy. Nothing is stored.
 
         Raises:
             FailedPrecondition: the stack is being removed, or a resource that it needs is missing or in use.
@@ -140,7 +140,7 @@ class DeploymentPlanner:
         self._result.warnings += admit_services(
             self._reader, writes, self._what, self._context(), self._parts.new_networks
         )
-        # After the services, whose refusal usually covers the whole stack.
+        # These are checked after the services, because an error about the services usually covers the whole stack.
         parts = (*self._spec.networks, *self._spec.secrets, *self._spec.configs, *self._spec.volumes)
         TeamPermissions(self._reader, self._team).check(parts, self._what)
         if not self._team:
@@ -150,7 +150,7 @@ class DeploymentPlanner:
         self._handle_undeclared()
         check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
         self._write_stack()
-        # Added after the stack is written, because they must not create a release of it.
+        # These updates are added after the stack is written, because they must not cause a new release.
         self._result.updates += self._same_spec_updates
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
@@ -162,7 +162,7 @@ class DeploymentPlanner:
         return self._result
 
     def _deploy_services(self, writes: list[ServiceWrite]) -> None:
-        """Creates, changes or keeps each admitted service, and the other members of its pod."""
+        """Adds each admitted service, and the other members of its pod, to the deployment as new, changed or kept."""
         members = [Member(write.spec, write.current) for write in writes]
         members += number_pods(self._reader, members, self._context().pruned)
         for member in members:
@@ -193,7 +193,7 @@ class DeploymentPlanner:
                 self._result.warnings += kept_access_rule_warnings(release.spec.services, restored.spec.services)
 
     def _check_atomic_can_run(self) -> None:
-        """Refuses an atomic deploy that could only time out."""
+        """Refuses an atomic deploy that would roll out a stopped service, because it could only time out."""
         if not self._request.atomic_timeout_ms:
             return
         for item in (*self._result.creates, *self._result.updates):
@@ -204,7 +204,10 @@ class DeploymentPlanner:
                 )
 
     def _adopt_counts(self) -> None:
-        """Makes the changed replica counts part of this release, so that its rollback restores the earlier ones."""
+        """Clears the `scaled` flag of the services whose replica count this deploy changes.
+
+        The new counts then belong to this release, so rolling it back restores the earlier counts.
+        """
         for item in self._result.updates:
             if isinstance(item, Service):
                 stored = self._reader.get(Service, item.id)
@@ -240,9 +243,12 @@ class DeploymentPlanner:
         return stack
 
     def _is_new_attempt(self, current: StackRelease) -> bool:
-        """Returns whether a request needs a release of its own, even if it changes nothing."""
+        """Returns whether a deploy that changes nothing must still create a new release.
+
+        It must if the `current` release was given up, or if the deploy is atomic and that release has not succeeded.
+        """
         if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
-            return True  # that release has been given up
+            return True  # The current release has been given up.
         return bool(self._request.atomic_timeout_ms) and not is_successful(current) and not self._is_retry
 
     def _write_stack(self) -> None:
@@ -306,16 +312,24 @@ class DeploymentPlanner:
         return ServiceWrite(respelled(spec, current), current, from_file=self._restored is None)
 
     def _pins_for(self, current: Service | None) -> dict[str, Pin]:
-        """Returns the pins for a service. It keeps its own unless the request resolves all images again."""
+        """Returns the image pins to apply to a service, by image reference.
+
+        An existing service keeps the digests that it runs, unless the request asks to resolve all images again.
+        """
         pins = dict(self._pins)
         if current and self._request.resolve_image in ("changed", "never"):
             for image, own in pins_of(current.spec.task).items():
-                if image not in pins or pins[image].digest != own.digest:  # the same pin may have more facts by now
+                # If the digest is the same, keep the new pin, which may also have platforms or ports.
+                if image not in pins or pins[image].digest != own.digest:
                     pins[image] = own
         return pins
 
     def _keeps_count(self, restored: ServiceSpec, current: Service) -> bool:
-        """Returns whether a rollback leaves a replica count alone, because it was set apart from any release."""
+        """Returns whether a rollback keeps a service's current replica count instead of restoring the old one.
+
+        It does if the service was scaled outside any release, unless the rollback changes nothing but counts and
+        labels. The counts of autoscaled services and sidecars are derived, so this does not apply to them.
+        """
         is_derived = restored.HasField("autoscale") or sidecar_target(restored.task)
         if is_derived or not current.scaled:
             return False
@@ -323,7 +337,7 @@ class DeploymentPlanner:
 
     @cached_property
     def _changes_release(self) -> bool:
-        """Whether a rollback is about more than replica counts and labels."""
+        """Whether this is a rollback that changes more than the services' replica counts and labels."""
         return bool(self._stack and self._restored and not has_same_services(self._stack.current, self._restored))
 
     def _service(self, spec: ServiceSpec, current: Service | None) -> None:
@@ -331,7 +345,8 @@ class DeploymentPlanner:
             self._create_service(spec)
             return
         spec.task.force_update = current.spec.task.force_update
-        # Completed work gets here only with --run-jobs. A job then gets a new run, but a one-shot task needs a restart.
+        # A rollback gets here with completed work only if --run-jobs is set. A job then gets a new run, but a one-shot
+        # task needs a restart.
         repeats_one_shot = self._is_restored_work(spec, current) and not is_job(current) and not self._is_retry
         if repeats_one_shot or restarts_with(spec.depends_on, self._replaced):
             spec.task.force_update += 1
@@ -343,7 +358,11 @@ class DeploymentPlanner:
             self._change_service(current, spec)
 
     def _keep_service(self, current: Service) -> None:
-        """Deploys an unchanged spec, which still runs a job again and retries what has failed."""
+        """Handles a service whose spec the deploy does not change.
+
+        Even so, an idle job is run again, an update that a failure has paused is resumed, and a failing service is
+        evaluated again.
+        """
         if self._needs_new_run(current):
             edited = with_new_run(current, self._now_ms)
             self._same_spec_updates.append(edited)
@@ -356,7 +375,8 @@ class DeploymentPlanner:
             self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
         elif self._restored and current.update_status.state in _AFTER_ROLLBACK:
-            # What the service did on its own is now the desired state, and no longer a failure.
+            # The service has rolled itself back to the spec that is now restored, so that no longer counts as a
+            # failure.
             edited = copy_of(current)
             edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
             self._review(edited)
@@ -394,14 +414,18 @@ class DeploymentPlanner:
 
     @cached_property
     def _inherited_stop_ms(self) -> int:
-        """Since when new services are stopped, or 0. One may be a stopped service under another name."""
+        """The `stopped_since_unix_ms` that the new services of this deploy inherit, or 0 if they should run.
+
+        They are created stopped if the stack is stopped, or if the deploy prunes a stopped service, because a new
+        service may be that service under another name.
+        """
         pruned = filter(self._is_pruned, self._undeclared())
         since_ms = max((service.stopped_since_unix_ms for service in pruned), default=0)
         return since_ms or (self._stack or Stack()).stopped_since_unix_ms
 
     @property
     def _is_retry(self) -> bool:
-        """Whether an earlier attempt of this rollback or atomic deploy has made the current release."""
+        """Whether this request is a retry of the rollback or atomic deploy that created the current release."""
         request_id = self._request.request_id
         return bool(request_id and self._stack and self._stack.current.request_id == request_id)
 
@@ -410,7 +434,7 @@ class DeploymentPlanner:
         return completed_in_history(self._stack, self._restored) if self._stack and self._restored else set()
 
     def _is_restored_work(self, spec: ServiceSpec, current: Service | None) -> bool:
-        """Returns whether this is a rollback, and the spec a job or one-shot task."""
+        """Returns whether this deploy is a rollback, and `spec` is that of a job or a one-shot task."""
         return self._restored is not None and (runs_once(spec, current) or spec.annotations.name in self._one_shots)
 
     def _restore_as_completed(self, spec: ServiceSpec, current: Service | None) -> None:
@@ -474,7 +498,11 @@ class DeploymentPlanner:
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
 
     def _review(self, edited: Service) -> None:
-        """Deals with trouble that a service had before this deploy, and that the deploy does not end."""
+        """Handles the problems that a service had before this deploy, and that the deploy does not resolve.
+
+        If the service is not working, the evaluation of its rollout is restarted in `edited`. If a user has paused its
+        update, a warning is added.
+        """
         retry_if_unwell(self._reader, edited, self._now_ms)
         name = name_of(edited)
         user = edited.update_status.paused_by
@@ -489,7 +517,11 @@ class DeploymentPlanner:
         return stored | {network_id: name for name, network_id in self._parts.networks.items()}
 
     def _needs_new_run(self, service: Service) -> bool:
-        """Returns whether an unchanged service is an idle job that no earlier attempt of this request has run."""
+        """Returns whether a deploy should start a new run of a job whose spec is unchanged.
+
+        It should unless the job has a schedule, is still running, or was already run by an earlier attempt of the same
+        request.
+        """
         if is_scheduled(service):
             return False
         if self._request.request_id and self._request.request_id == service.deploy_request_id:
@@ -505,7 +537,7 @@ class DeploymentPlanner:
             if name_of(service) in desired or not is_declared(service):
                 continue
             if self._restored and is_standalone(service):
-                continue  # no release lists containers, so every rollback would prune them
+                continue  # No release lists standalone containers, so every rollback would otherwise prune them.
             undeclared.append(service)
         return undeclared
 

@@ -1,6 +1,7 @@
-"""Predicts where the tasks of a deploy will run, with the orchestrator's decisions and the scheduler's placement.
+"""Simulates a deploy to predict on which nodes its tasks will run.
 
-It assumes that every task starts once it has a node.
+It uses the real orchestrator's decisions and the real scheduler's placement, and assumes that every task starts once it
+has a node.
 """
 
 from __future__ import annotations
@@ -35,14 +36,17 @@ _MOST_LEAVING: Final = 100
 
 
 def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
-    """Returns the orchestrator's view of a service once its dependencies are ready."""
+    """Returns the orchestrator's input for a service, as if the service's dependencies were already ready."""
     ready = copy_of(service)
     ready.ClearField("wait")
     return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 
 def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now_ms: int) -> Task:
-    """Returns a new task, including the allocated fields that the scheduler reads."""
+    """Returns a simulated new task for a slot, with the ports and networks that the allocator would fill in.
+
+    The scheduler reads those fields.
+    """
     task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=now_ms)
     task.endpoint.ports.extend(service.spec.endpoint.ports)
     for attachment in task.spec.networks:
@@ -52,7 +56,11 @@ def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now
 
 
 def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
-    """Gives a sidecar the rollout and the canaries of its pod, so that the plan replaces as many of its tasks."""
+    """Returns a copy of a sidecar with the update status and the rollout and canary settings of its main service.
+
+    The plan then replaces as many of the sidecar's tasks as of the main service's. Any other service is returned
+    unchanged.
+    """
     main = steered_service(reader, service)
     if main.id == service.id:
         return service
@@ -63,7 +71,7 @@ def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
 
 
 class _Rollout:
-    """The tasks that one service has yet to create and replace."""
+    """The simulated rollout of one service: the tasks that it has yet to create, replace and place."""
 
     def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
         self._context = context
@@ -80,7 +88,8 @@ class _Rollout:
             for action in actions
             if isinstance(action, SetDesired) and action.desired_state > task_states.RUNNING
         }
-        stopped.update(self._slots.deferred)  # these leave their node a little later
+        # The orchestrator stops these tasks a little later, so the simulation frees their nodes too.
+        stopped.update(self._slots.deferred)
         for task_id in stopped:
             nodes.drop_task(task_id)
         #: Tasks that need a node, by slot.
@@ -98,7 +107,11 @@ class _Rollout:
         self._plan.replaced = len(outdated)
 
     def _survey_slots(self, stopped: set[str]) -> list[Slot]:
-        """Notes which tasks leave, and which still need a node. Returns the slots that the update must replace."""
+        """Records which of the service's slots lose their tasks, and which still need a node.
+
+        `stopped` has the IDs of the tasks that the orchestrator would stop. Returns the slots whose tasks the rolling
+        update must replace.
+        """
         outdated = []
         for slot, live in self._slots.live.items():
             left = [task for task in live if task.id not in stopped]
@@ -130,7 +143,10 @@ class _Rollout:
             self._nodes.drop_task(task.id)
 
     def _make_way(self, slot: Slot) -> None:
-        """Stops a slot's old tasks, or starts their graceful replacement."""
+        """Simulates what happens to a slot's old tasks when their replacement is created.
+
+        With stop-first they free their nodes. With start-first they keep running, and are marked as being replaced.
+        """
         if not rolling_update.starts_first(self._config, self._old[slot]):
             self._stop_old(slot)
         for task in map(copy_of, self._old.get(slot, ())):
@@ -138,7 +154,7 @@ class _Rollout:
             self._nodes.put_task(task, self._context.now_ms)
 
     def start_batch(self) -> list[Task]:
-        """Starts the next batch of the update. Returns all tasks that need a node."""
+        """Starts the next batch of the simulated rolling update. Returns all tasks that need a node."""
         batch = rolling_update.batch_size(self._config, outdated=len(self._queue), in_flight=len(self._pending))
         for _ in range(batch):
             slot = self._queue.popleft()
@@ -166,9 +182,9 @@ class _Rollout:
         return True
 
     def result(self) -> PlacementPlan:
-        """Returns the service's plan. Slots behind a stalled batch count as unplaced."""
+        """Returns the service's placement plan. Slots that are queued behind a stalled batch count as unplaced."""
         self._plan.unplaced = len(self._pending) + len(self._queue)
-        if self._slots.nodes == {}:  # a global service for which no node is eligible
+        if self._slots.nodes == {}:  # This is a global service for which no node is eligible.
             requirements = Requirements.from_task(self._new_task(1))
             self._plan.explanation = explain(
                 Counter(first_rejection(requirements, info).reason for info in self._nodes.infos.values())
@@ -177,7 +193,7 @@ class _Rollout:
 
 
 class _JobRollout(_Rollout):
-    """The remaining tasks of a job run. Each batch completes and frees its resources before the next starts."""
+    """The simulated run of a job. Each batch of tasks completes and frees its resources before the next starts."""
 
     def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
         super().__init__(context, nodes, networks)
@@ -186,7 +202,7 @@ class _JobRollout(_Rollout):
         self._batch = list(context.tasks)
 
     def start_batch(self) -> list[Task]:
-        """Completes the previous batch. Returns all tasks that need a node."""
+        """Completes the job's previous batch of tasks and starts the next. Returns all tasks that need a node."""
         for task in self._batch:
             self._nodes.drop_task(task.id)
         while self._queue and len(self._pending) < self._slots.desired_count:
@@ -198,7 +214,7 @@ class _JobRollout(_Rollout):
 
 
 class DryRun:
-    """One simulated deploy.
+    """Simulates the rollouts of a deploy, to predict which nodes get its tasks and which tasks find no node.
 
     Args:
         reader: the state before the deploy.
@@ -222,7 +238,7 @@ class DryRun:
             nodes.volumes.put_service(service.id, service)
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):
-            # A stopping task is about to free its resources.
+            # Stopping tasks are left out, because they are about to free their resources.
             if task_states.should_run(task) or task_states.is_terminal(task):
                 nodes.put_task(task, now_ms)
         self._networks = networks
@@ -231,9 +247,9 @@ class DryRun:
             after.set(type(item), item.id, item)
         nodes.volumes.read_policies_from(after)
         pods = ([mate for mate in pod_services(after, services[key]) if not is_leaving(mate)] for key in service_ids)
-        #: The services of each simulated service's pod, if it has one.
+        #: The members of each simulated pod, by the ID of each member. Services outside a pod have no entry.
         self._pods = {mate.id: pod for pod in pods if len(pod) > 1 for mate in pod}
-        #: The IDs of their present tasks, by service and slot.
+        #: The IDs of the pod members' existing tasks, by service ID and slot.
         self._old_ids: defaultdict[tuple[str, Slot], list[str]] = defaultdict(list)
         for service_id in self._pods:
             for task in reader.find(Task, service_id=service_id):
@@ -266,11 +282,11 @@ class DryRun:
             active = [service_id for service_id in active if service_id in moving] or list(self._rollouts)
 
     def _place_pods(self, pending: Sequence[Task]) -> list[Placement]:
-        """Replaces the whole pod of each task, and returns the placements of these tasks."""
+        """Simulates replacing the whole pod of each pending task, and returns the placements of the pending tasks."""
         placed: dict[str, Placement] = {}
         for task in pending:
             if task.id in placed:
-                continue  # it was placed with another member of its pod
+                continue  # The task was already placed with another member of its pod.
             members = self._pods[task.service_id]
             slot = slot_of(task)
             pod = [_new_task(member, slot, self._networks, self._now_ms) for member in members]
@@ -281,7 +297,7 @@ class DryRun:
         return [placed[task.id] for task in pending]
 
     def plans(self) -> list[PlacementPlan]:
-        """Runs the simulation. Returns the outcome for each service whose tasks change or lack a node."""
+        """Runs the simulation. Returns a placement plan for each service whose tasks change or lack a node."""
         self._run()
         plans = [rollout.result() for rollout in self._rollouts.values()]
         return [plan for plan in plans if plan.placed or plan.stopped or plan.explanation]

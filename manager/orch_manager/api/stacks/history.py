@@ -1,4 +1,7 @@
-"""Maintains a stack's history, even when a client deploys it one object at a time."""
+"""Maintains a stack's history of releases.
+
+It also groups the single-object writes of a client such as ``docker stack deploy`` into one release.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ _WHEN_REPLACED = {
 
 
 def push_release(reader: StoreReader, stack: Stack, release: StackRelease) -> None:
-    """Makes a release the stack's current one, and drops the oldest releases that exceed the limits."""
+    """Makes `release` the current release of an editable stack, and moves the previous one to the history.
+
+    The oldest releases are dropped if the history exceeds its limits.
+    """
     if stack.current.number:
         if release.restored_release and stack.current.phase in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_CANARY):
             stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
@@ -48,9 +54,11 @@ def push_release(reader: StoreReader, stack: Stack, release: StackRelease) -> No
 
 
 def _kept(reader: StoreReader, stack: Stack, new: StackRelease) -> list[StackRelease]:
-    """Returns the releases to keep. Neither failed deploys nor scaling push out those that a rollback returns to.
+    """Returns the earlier releases that stay in a stack's history once `new` is current, newest first.
 
-    The size of a release includes the secrets and configs that are kept only for it.
+    The history is limited in length and in size. The last successful release and the release that it would roll back to
+    have priority, so neither failed deploys nor scaling push them out. The size of a release includes the secrets and
+    configs that are kept only for it.
     """
     earlier = [stack.current, *stack.history]
     good = last_successful(stack, new)
@@ -79,40 +87,49 @@ class DeployStep(IntEnum):
     SECRETS = 2
     CONFIGS = 3
     SERVICES = 4
-    #: No deploy has this step, so the next one gets a release of its own.
+    #: The rollback of a single service. No deploy has this step, so the next deploy gets a release of its own.
     ROLLBACK = 5
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RequestOrigin:
-    """One request. The store may run its transaction several times, so its identity tells a rerun from a repetition."""
+    """The author of one API request that writes an object, and whether that request is a rollback.
 
-    #: See `current_author`.
+    Instances are compared by identity. The store may run a request's transaction several times, and the identity
+    distinguishes such a rerun from a second request for the same object.
+    """
+
+    #: The caller's name, as `current_author` returns it.
     author: str
     is_rollback: bool = False
 
 
 @dataclass(slots=True)
 class RequestSeries:
-    """Requests that appear to belong to one deploy."""
+    """A series of single-object requests that appear to belong to one ``docker stack deploy``."""
 
     step: DeployStep = DeployStep.REMOVE
     last_unix_ms: int = 0
-    #: By the ID of the object that each has written.
+    #: The requests in the series, by the ID of the object that each has written.
     requests: dict[str, RequestOrigin] = field(default_factory=dict)
     #: The stack release that the series created, or 0 if it has not changed anything yet.
     release: int = 0
 
     def is_continued_by(self, request: RequestOrigin, step: DeployStep, object_id: str) -> bool:
-        """Returns whether a request keeps to the order of the steps, and is the first to write its object."""
+        """Returns whether a request belongs to this series, rather than to the next deploy.
+
+        It does if it keeps to the order of `DeployStep`, and no other request of the series has written the same
+        object.
+        """
         return step >= self.step and self.requests.get(object_id, request) is request
 
 
 class SeriesTracker:
-    """Groups requests into deploys, because Docker's client signals neither the start nor the end of one.
+    """Groups single-object requests into deploys, so that each ``docker stack deploy`` creates one release.
 
-    A deploy follows `DeployStep` and writes each object once, changed or not. A request that breaks this pattern, or
-    follows a pause, starts the next deploy. So does a change of leader, since nothing here is replicated.
+    Docker's client signals neither the start nor the end of a deploy. But a deploy follows the order of `DeployStep`
+    and writes each object once, changed or not. A request that breaks this pattern, or follows a pause, starts the next
+    deploy. So does a change of leader, since nothing here is replicated.
     """
 
     def __init__(self) -> None:
@@ -121,7 +138,10 @@ class SeriesTracker:
     def add(
         self, stack_id: str, request: RequestOrigin, step: DeployStep, object_id: str, now_ms: int
     ) -> RequestSeries:
-        """Adds a request to its series unless it is already there, and returns the series."""
+        """Adds a request to its author's open series for a stack, or to a new series, and returns that series.
+
+        Adding the same request again is harmless.
+        """
         oldest_ms = now_ms - defaults.STACK_RELEASE_GAP_MS
         self._open = {key: series for key, series in self._open.items() if series.last_unix_ms >= oldest_ms}
         step = DeployStep.ROLLBACK if request.is_rollback else step

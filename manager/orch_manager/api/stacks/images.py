@@ -32,12 +32,13 @@ from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 
-#: How long a deploy waits for nodes to attach, for example after a manager restart or leader change.
+#: How long a deploy waits for nodes to connect to the leader, for example after a restart or an election.
 _ATTACH_WAIT_S: Final = 5.0
-#: How long to wait for nodes if every image was found. Missing nodes may have newer images, but may also be down.
+#: The shorter wait that applies if every image has been found. The missing nodes may have newer images, but may also be
+#: down.
 _NEWER_WAIT_S: Final = 1.0
 _POLL_S: Final = 0.05
-#: The timeout of a registry lookup, and how many nodes try it in turn.
+#: The timeout of a registry lookup, and how many nodes attempt the lookup, one after the other.
 _REGISTRY_WAIT_S: Final = 15.0
 _REGISTRY_NODES: Final = 2
 _CONCURRENT_LOOKUPS: Final = 64
@@ -50,18 +51,18 @@ class Pin:
 
     #: The image ID, or a registry reference with a digest.
     digest: str
-    #: The platforms that it offers. Empty if they are unknown.
+    #: The platforms that the image supports. Empty if they are unknown.
     platforms: Platforms = ()
-    #: The TCP ports that the image exposes, if a route has asked for them.
+    #: The TCP ports that the image exposes. None unless they were looked up for a route.
     ports: frozenset[int] | None = None
 
     @staticmethod
     def from_task(spec: TaskSpec) -> Pin:
-        """Returns the pin recorded in a task spec."""
+        """Returns the image digest and platforms that are recorded in a task spec."""
         return Pin(spec.container.image_digest, platforms_of(spec))
 
     def apply_to(self, spec: TaskSpec) -> None:
-        """Records this pin in a task spec."""
+        """Records this pin's image digest and platforms in a task spec."""
         spec.container.image_digest = self.digest
         set_platforms(spec, self.platforms)
 
@@ -74,7 +75,10 @@ def pins_of(spec: TaskSpec) -> dict[str, Pin]:
 
 
 def apply_pins(pins: Mapping[str, Pin], spec: TaskSpec) -> None:
-    """Pins a task's own image and the images that it mounts."""
+    """Writes the digests from `pins` into a task spec, for its own image and the images that it mounts.
+
+    `pins` is keyed by image reference. An image without an entry is left unpinned.
+    """
     pins.get(spec.container.image, Pin("")).apply_to(spec)
     for mount in image_mounts(spec.container):
         mount.image.digest = pins.get(mount.source, Pin("")).digest
@@ -99,14 +103,14 @@ async def resolve_images(
     offline: bool = False,
     credentials_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
 ) -> ResolvedImages:
-    """Resolves image references by querying nodes and registries.
+    """Pins image references to digests or image IDs, by querying nodes and registries.
 
     Args:
         calls: sends requests to nodes.
         policies: the pull_policy of each reference. `always` tries the registry first, and `never` skips it.
         what: the first part of error messages.
         existing: existing pins that need no lookup.
-        running: fallback pins, used with a warning if a registry does not respond.
+        running: the pins that are deployed now. They are the fallback, with a warning, if a registry does not respond.
         offline: skip registries. Their images keep their running pin or get a placeholder.
         credentials_for: returns the cluster's credentials for an image's registry.
 
@@ -128,7 +132,7 @@ async def resolve_images(
         more, _ = await search(references, trusted=False)
         found.update(more)
 
-    # No registry can supply these, so the untrusted nodes are asked at once.
+    # No registry can supply these images, so the untrusted nodes are asked without trying a registry first.
     local = {key for key in desired if policies[key] == "never" or _known_id(key, running).startswith("sha256:")}
     await ask_other_nodes([reference for reference in sorted(local) if not found[reference]])
     never = [reference for reference in desired if not found[reference] and policies[reference] == "never"]
@@ -168,7 +172,11 @@ def _pin_responses(
     policies: Mapping[str, str],
     running: Mapping[str, Pin],
 ) -> dict[str, BaseException]:
-    """Pins what the registries have resolved. Returns the failures that an image on a node may still make up for."""
+    """Adds the results of registry lookups to `facts.pins`, and returns the failed lookups' errors by reference.
+
+    The caller may still find those images on a node. If a failed reference is already deployed, it keeps its running
+    pin instead, with a warning. Otherwise, the error is raised if its pull policy is `always`.
+    """
     failures = {}
     for reference, response in responses.items():
         if isinstance(response, ImageResolveResult):
@@ -185,7 +193,7 @@ def _pin_responses(
 
 
 def _skipped_sources(calls: NodeCallClient, references: Sequence[str]) -> list[str]:
-    """Returns a warning if a node that is down may have a newer image under one of the names."""
+    """Returns a warning if a trusted node that is down may have a newer image under one of the `references`."""
     sources = (node for node in calls.down_nodes() if may_be_source(node))
     hosts = sorted(
         node.description.hostname for node in sources if any(is_trusted(calls.teams, node, key) for key in references)
@@ -200,7 +208,10 @@ def _skipped_sources(calls: NodeCallClient, references: Sequence[str]) -> list[s
 async def check_restorable(
     calls: NodeCallClient, restored: Iterable[TaskSpec], running: Iterable[TaskSpec], what: str
 ) -> None:
-    """Refuses a rollback to a built or loaded image that is gone, before it stops any task.
+    """Refuses a rollback that needs a locally built or loaded image which no node has any more.
+
+    This check runs before the rollback stops any task. Images that are pinned by a registry digest, or that the
+    `running` specs use, are not checked.
 
     Raises:
         FailedPrecondition: no ready node has such an image.
@@ -209,7 +220,7 @@ async def check_restorable(
     wanted = {pin.digest: name for spec in restored for name, pin in pins_of(spec).items()}
     for digest in sorted(wanted.keys() - present):
         if "@" in digest:
-            continue  # a node can pull it again
+            continue  # The image is from a registry, so a node can pull it again.
         try:
             await resolve_images(calls, {digest: "never"}, what=what, existing={})
         except FailedPrecondition as error:
@@ -220,7 +231,11 @@ async def check_restorable(
 async def in_batches(
     look_up: Callable[[_Image], Awaitable[Any]], references: Sequence[_Image], *, return_exceptions: bool = False
 ) -> list[Any]:
-    """Looks up images concurrently, but not so many that starting the calls would stall the event loop."""
+    """Calls `look_up` for each reference, in concurrent batches, and returns the results in order.
+
+    The batches are limited so that starting the calls does not stall the event loop. `return_exceptions` is as in
+    `asyncio.gather`.
+    """
     results: list[Any] = []
     for start in range(0, len(references), _CONCURRENT_LOOKUPS):
         batch = references[start : start + _CONCURRENT_LOOKUPS]
@@ -229,12 +244,16 @@ async def in_batches(
 
 
 def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary], *, may_pull: bool) -> None:
-    """Pins the most recently tagged image."""
+    """Pins `reference` to the most recently tagged of the `images` that the nodes have under that name.
+
+    The pin goes into `facts`, with a warning if the nodes disagree or if no manager or registry confirms the image.
+    """
     if "@" in reference and len({image.id for image in images}) > 1:
-        # The digest is that of an index. No node may choose the image of one platform for all the others.
+        # The digest is that of a multi-platform index. Pin the index, so that no node chooses one platform's image for
+        # all the others.
         facts.pins[reference] = Pin(_pin(reference, ImageSummary()))
         return
-    # Builds inherit their creation time from the cache, so it only breaks ties.
+    # Builds inherit their creation time from the build cache, so that time only breaks ties.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
     # A registry digest is preferred to the ID, because it also works on other platforms.
     # A node that received the image from a peer has only its ID, and must be able to pull the digest.
@@ -255,7 +274,7 @@ def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary
 
 
 def _pin(reference: str, image: ImageSummary) -> str:
-    """Returns the identifier that other nodes fetch the image by: its registry digest, or else its ID.
+    """Returns the identifier by which other nodes fetch an image: its registry digest, or else its ID.
 
     Nodes list an index before its manifests, so the first digest also works on other platforms.
     """
@@ -265,14 +284,19 @@ def _pin(reference: str, image: ImageSummary) -> str:
     if image.loaded_origins and _may_pin_by_id(reference, image):
         return image.id
     if "@" in reference:
-        # Each node verifies the digest itself. Another index that lists the image may list others too.
+        # Keep the requested digest, which each node verifies itself. Another index that lists this image may also list
+        # different images.
         return f"{repository}@{reference.partition('@')[2]}"
     pins = (name for name in image.references if name.startswith(f"{repository}@") and can_pin(reference, name))
     return next(pins, image.id)
 
 
 def _may_pin_by_id(reference: str, image: ImageSummary) -> bool:
-    """Returns whether a loaded image is what a reference means. Not even a trusted node may redefine a digest."""
+    """Returns whether a reference may be pinned to the ID of an image that was loaded from an archive.
+
+    A tag always may. For a reference with a digest, the index and manifests that were loaded with the image must lead
+    from that digest to the image's ID, because not even a trusted node may redefine a digest.
+    """
     if "@" not in reference:
         return True
     documents = {f"sha256:{hashlib.sha256(raw).hexdigest()}": raw for raw in image.loaded_origins}
@@ -297,9 +321,11 @@ async def resolve_in_registry(
     running: Pin | None = None,
     with_ports: bool = False,
 ) -> ImageResolveResult:
-    """Resolves a reference in its registry. Credentials go only to manager nodes, which have them anyway.
+    """Asks a node to resolve an image reference to a digest in its registry.
 
-    The result has the image's ports if they are asked for. Otherwise it has its platforms, unless `running` has them.
+    A lookup with a `login` goes only to manager nodes, which have the credentials anyway. With `with_ports`, the result
+    includes the image's exposed ports. Otherwise it includes the image's platforms, unless the `running` pin already
+    has them for the same digest.
 
     Raises:
         FailedPrecondition: the image does not exist, or the registry is unreachable.
@@ -310,7 +336,8 @@ async def resolve_in_registry(
         call.image_resolve.known_digest = running.digest.partition("@")[2]
     reason = "no node could reach its registry"
     nodes = [node for node in calls.ready_nodes() if login is None or node.role == NodeRole.NODE_ROLE_MANAGER]
-    nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)  # a worker could answer with any digest
+    # Ask managers first, because a compromised worker could answer with any digest.
+    nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)
     for node in nodes[:_REGISTRY_NODES]:
         try:
             result = await calls.ask(node.id, call, timeout_s=_REGISTRY_WAIT_S)
@@ -322,7 +349,8 @@ async def resolve_in_registry(
         reason = " ".join(result.error.message.split()) or "no reason given"
         if result.error.code == "NOT_FOUND":
             break
-    # A node's answer ends with advice of its own. Only a name without a registry may be meant as a local image.
+    # A node's answer already ends with advice. Suggest a build only for a name without a registry, which may be meant
+    # as a local image.
     advice = _advice(reference) if registry_of(reference) == DEFAULT_REGISTRY else ""
     raise FailedPrecondition(what, f"cannot find image {reference}: {reason}", advice)
 
@@ -342,9 +370,10 @@ async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
 async def _search(
     calls: NodeCallClient, references: Sequence[str], *, running: Mapping[str, Pin], started_s: float, trusted: bool
 ) -> tuple[dict[str, list[ImageSummary]], bool]:
-    """Looks for images on the nodes that are trusted for their names, or on the others.
+    """Searches the nodes for images, and waits briefly for nodes that have not connected to the leader yet.
 
-    Returns the images under each name, and whether all those nodes were attached.
+    If `trusted` is set, it asks the nodes that are trusted for each image's name, and otherwise the remaining nodes.
+    Returns the images found for each reference, and whether all the relevant nodes were connected.
     """
 
     def concerned(nodes: list[Node]) -> list[Node]:
@@ -379,7 +408,10 @@ async def _search(
 
 
 async def _find(calls: NodeCallClient, nodes: Sequence[Node], reference: str) -> list[ImageSummary]:
-    """Returns the images that nodes have under a name. An ID means the same image everywhere, so one is enough."""
+    """Asks nodes for the image that each has under a reference, and returns the valid answers.
+
+    If the reference is an image ID, the search stops once it is found, because an ID means the same image everywhere.
+    """
     name = unambiguous(reference)
     call = NodeCall(image_inspect=ImageInspectCall(reference=name))
     images = []
@@ -392,7 +424,7 @@ async def _find(calls: NodeCallClient, nodes: Sequence[Node], reference: str) ->
 
 
 def _may_answer(reference: str, image: ImageSummary) -> bool:
-    # `_pin` itself keeps a digest from being replaced.
+    # A reference with a digest needs no check here, because `_pin` keeps its digest from being replaced.
     return image.id.startswith("sha256:") and ("@" in reference or can_pin(reference, _pin(reference, image)))
 
 
@@ -402,7 +434,11 @@ def _known_id(reference: str, running: Mapping[str, Pin]) -> str:
 
 
 def _known_or_all(reference: str, images: list[ImageSummary], running: Mapping[str, Pin]) -> list[ImageSummary]:
-    """Returns those of the untrusted nodes' images that the ID or the running stack vouches for, or else all."""
+    """Narrows the `images` that untrusted nodes have reported to those with the expected ID.
+
+    The expected ID is the reference itself if that is an ID, and otherwise the running pin. If no image has that ID,
+    all `images` are returned.
+    """
     known_id = _known_id(reference, running)
     known = (image for image in images if image.id == known_id)
     return [

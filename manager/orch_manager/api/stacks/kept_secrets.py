@@ -1,4 +1,7 @@
-"""Decides which secrets and certificates a stack's rollback keeps, and names the secrets that it takes back."""
+"""Decides which current secrets and certificates survive a stack's rollback.
+
+It also warns about the secrets that the rollback reverts to older content.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,17 @@ _Use = SecretReference | SecretVariable
 
 
 def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, keep_secrets: bool) -> StackRelease:
-    """Copies a release with the present certificates and access rules, and with `keep_secrets`, all secrets."""
+    """Returns a copy of a stored release, adjusted to be the target of a rollback.
+
+    The copy has the stack's current certificates and access rules instead of the old ones. With `keep_secrets`, it also
+    refers to the current secrets.
+    """
     release = StackRelease()
     release.CopyFrom(stored)
     kept = set(release.secret_ids) if keep_secrets else set()
     certified = {
         route.host: route
-        # A new service's certificate comes last, and wins.
+        # Services that are pending removal sort first, so the certificate of their replacement wins.
         for service in sorted(
             reader.find(Service, stack_id=stack_id), key=lambda service: not service.is_pending_removal
         )
@@ -58,7 +65,10 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
 
 
 def _declare_secret(stack: Stack, release: StackRelease, rules: AccessRules) -> None:
-    """Adds the rules' secret to a release as the stack declared it. The stored one may have been pruned since."""
+    """Adds the basic-auth secret of some access rules to a release, as the stack once declared that secret.
+
+    The declaration is taken from the stack's releases, because the stored secret may have been pruned since.
+    """
     name = rules.basic_auth
     for source in (stack.current, *stack.history):
         if source.secret_ids.get(name) == rules.basic_auth_id:
@@ -70,7 +80,7 @@ def _declare_secret(stack: Stack, release: StackRelease, rules: AccessRules) -> 
 
 
 def older_secret_warnings(reader: StoreReader, stack_id: str, release: StackRelease) -> list[str]:
-    """Returns a warning for each secret of a release that would take the place of a newer one."""
+    """Returns a warning for each secret that a rollback to `release` would revert to older content."""
     swaps = [(name, secret_id, _named(reader, name).id) for name, secret_id in release.secret_ids.items()]
     swaps += [(use.secret_name, use.secret_id, now.secret_id) for use, now in _uses(reader, stack_id, release)]
     names = set()
@@ -84,9 +94,10 @@ def older_secret_warnings(reader: StoreReader, stack_id: str, release: StackRele
 
 
 def _uses(reader: StoreReader, stack_id: str, release: StackRelease) -> Iterator[tuple[_Use, _Use]]:
-    """Yields each use of a secret in a release, and what its service has in that place now.
+    """Yields each secret reference in a release, paired with the service's current reference in the same place.
 
-    A secret may have been rotated under a new name. If the place is empty, the secret with the old name counts.
+    A place is a file's path or an environment variable. Pairing by place finds a secret that was rotated under a new
+    name. If the service has nothing in that place now, the current secret with the old name is used.
     """
     present = {
         (service.spec.annotations.name, _place(use)): use

@@ -13,8 +13,11 @@ from orch_proto.objects_pb2 import Secret, Service, Stack, Task, Volume
 
 
 def masked(reader: StoreReader, request: ApplyStackRequest) -> tuple[StoreReader, ApplyStackRequest]:
-    """Returns the state and the request without the secret data and volume passwords that a plan would compare."""
-    items: list[Any] = [*reader.all(Volume)]  # any mount can inherit their options
+    """Returns views of the cluster's state and of a deploy request without secret data and volume passwords.
+
+    A plan that compares these views reveals nothing about the hidden values.
+    """
+    items: list[Any] = [*reader.all(Volume)]  # All volumes are masked, because any mount can inherit their options.
     for stack in reader.find(Stack, name=request.spec.name):
         items += reader.find(Secret, stack_id=stack.id)
         items += reader.find(Service, stack_id=stack.id)

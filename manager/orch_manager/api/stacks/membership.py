@@ -35,7 +35,10 @@ _ROLLBACK_MESSAGE: Final = "service rollback"
 
 
 def current_author() -> str:
-    """Returns the caller's name for the history. Call it in the handler: transactions run in another task."""
+    """Returns the current caller's name, as it is recorded in a stack's history.
+
+    Call it in the request's handler, because transactions run in another asyncio task.
+    """
     caller = current_call().caller
     return caller.id or f"{caller.kind}:{caller.login}".removesuffix(":")
 
@@ -47,7 +50,10 @@ def requesting_user() -> str:
 
 
 class StackMembership:
-    """Keeps stacks in sync with their objects, within the transaction that writes each object."""
+    """Keeps stacks and their histories in sync with objects that are written one at a time.
+
+    An object joins a stack through Docker's stack label. The methods run within the transaction that writes the object.
+    """
 
     def __init__(self, clock: Clock, ids: IdSource) -> None:
         self._clock = clock
@@ -55,7 +61,7 @@ class StackMembership:
         self._series = SeriesTracker()
 
     def assign(self, transaction: Transaction, item: StoreObject, what: str) -> None:
-        """Sets the `stack_id` of an object that is about to be written, and creates the stack if necessary.
+        """Sets an object's `stack_id` from its stack label before it is written, and creates the stack if necessary.
 
         Raises:
             InvalidArgument: the label is not a stack name, or a service would leave its stack.
@@ -101,13 +107,15 @@ class StackMembership:
     def record(
         self, transaction: Transaction, old: StoreObject | None, new: StoreObject | None, request: RequestOrigin
     ) -> None:
-        """Adds a write to the history of the stacks that it concerns. A stack ends with its last object.
+        """Records the write of a single object in the history of the stacks that it belongs or belonged to.
+
+        If a stack's last object is removed, the stack is marked for removal too.
 
         Args:
             transaction: already contains the write.
             old: the object before the write, or None if it was created.
             new: the object after the write, or None if it was removed.
-            request: created outside the transaction.
+            request: identifies the request. It must be created outside the transaction, which may run several times.
 
         Raises:
             InvalidArgument: the stack would become too large.
@@ -129,7 +137,8 @@ class StackMembership:
         if old and new and declaration(transaction, old) == declaration(transaction, new):
             return
         stack = copy_of(stack)
-        # If an earlier write of the series was not committed, a whole deploy may have taken its number.
+        # Start a new release unless the current one is this series'. The number alone does not prove that: if an
+        # earlier write of the series was not committed, a whole deploy may have taken it.
         if series.release != stack.current.number or not stack.current.is_piecemeal:
             series.release = stack.current.number + 1
             release = snapshot(transaction, stack.id, stack.annotations.name)

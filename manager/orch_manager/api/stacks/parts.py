@@ -1,4 +1,4 @@
-"""Deploys the parts of a stack that its services use: networks, secrets, configs and volumes."""
+"""Computes a deploy's changes to the parts of a stack other than services: networks, secrets, configs, volumes."""
 
 from __future__ import annotations
 
@@ -42,20 +42,20 @@ from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, 
 
 @dataclass(slots=True)
 class Deployment:
-    """The objects that a deploy writes, in order, and the changes that it reports."""
+    """The computed result of a deploy: the objects to write, in order, and the changes and warnings to report."""
 
     stack_id: str
     release: int
-    #: Who owns the stack and all its objects.
+    #: The team that owns the stack and all its objects, or `ADMINISTRATORS`.
     team: str = ADMINISTRATORS
     creates: list[StoreObject] = field(default_factory=list)
     updates: list[StoreObject] = field(default_factory=list)
     changes: list[ObjectChange] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
-    #: The last successful release before this deploy, or 0.
+    #: The number of the last successful release before this deploy, or 0 if there is none.
     last_successful_release: int = 0
-    #: For `Transaction.declared_access_rules`.
+    #: The access rules that the deploy declares, by host, to be copied to `Transaction.declared_access_rules`.
     access_rules: AccessRulesByHost = field(default_factory=dict)
 
     @property
@@ -64,14 +64,17 @@ class Deployment:
         return bool(self.creates or self.updates)
 
     def note(self, kind: ChangeKind.ValueType, item: StoreObject, fields: Iterable[Any] = ()) -> None:
-        """Adds a change to the report."""
+        """Adds an entry for an object to `changes`, the list that the user sees. It does not schedule a write."""
         schema = SCHEMA[type(item)]
         name = item.annotations.name if isinstance(item, Stack) else item.spec.annotations.name  # type: ignore[union-attr]
         self.changes.append(ObjectChange(change=kind, kind=schema.number, id=item.id, name=name, fields=fields))
 
 
 class StackParts:
-    """Adds the changes of those parts to a `Deployment`. `DeploymentPlanner` explains the arguments and the errors."""
+    """Adds the changes to a stack's networks, secrets, configs and volumes to a `Deployment`.
+
+    `DeploymentPlanner` explains the arguments and the errors.
+    """
 
     def __init__(
         self,
@@ -90,15 +93,18 @@ class StackParts:
         self._restored = restored
         self._what = what
         self._subnets = SubnetPlan(reader)
-        #: The IDs of the objects that services may use, by name.
+        #: The IDs of the networks, secrets and configs that the stack's services may use, by name.
         self.networks: dict[str, str] = {}
         self._secrets: dict[str, str] = {}
         self._configs: dict[str, str] = {}
-        #: The networks that the deploy creates, by ID.
+        #: The specs of the networks that the deploy creates, by ID.
         self.new_networks: dict[str, NetworkSpec] = {}
 
     def deploy(self) -> None:
-        """Finds the external objects, and creates or updates the others."""
+        """Adds the writes for the stack's networks, secrets, configs and volumes to the deployment.
+
+        Objects that are declared external are only looked up.
+        """
         self._resolve_externals()
         for network in self._spec.networks:
             self._network(network)
@@ -128,7 +134,14 @@ class StackParts:
                 known[name] = found.id
 
     def own(self, kind: Any, name: str) -> Any:
-        """Returns this stack's object with that name, or None. Raises AlreadyExists if it has another owner."""
+        """Returns this stack's object of a kind with the given name, or None if the name is free.
+
+        If an object outside the stack has the name but is marked for deletion, the deployment renames that object to
+        free the name.
+
+        Raises:
+            AlreadyExists: the name belongs to an object outside this stack.
+        """
         found = next(iter(self._reader.find(kind, name=name)), None)
         if found is None or found.stack_id == self._result.stack_id:
             return found
@@ -169,14 +182,18 @@ class StackParts:
         if differing or current.pending_delete:
             edited = copy_of(current)
             edited.spec.CopyFrom(spec)
-            edited.pending_delete = False  # it may have been pruned by a deploy that then failed
+            edited.pending_delete = False  # The network may have been pruned by a deploy that then failed.
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, differing)
             return
         self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
 
     def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
-        """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
+        """Adds a secret or config to the deployment, and records its ID in `known` under its name.
+
+        The content is immutable, so new content creates a new object that takes over the name, and the old object is
+        renamed.
+        """
         name = spec.annotations.name
         current: Any = self.own(kind, name)
         if self._restored is not None:
@@ -213,7 +230,13 @@ class StackParts:
         self._result.updates.append(superseded)
 
     def _restore_content(self, kind: Any, spec: SecretSpec | ConfigSpec, current: Any, object_id: str) -> str:
-        """Gives a kept secret or config its name back. It keeps its ID, so tasks that still use it keep running."""
+        """For a rollback, gives an earlier secret or config its name back, and returns its ID.
+
+        The object was kept under another name. Its ID does not change, so tasks that still use it keep running.
+
+        Raises:
+            FailedPrecondition: the object has been removed.
+        """
         kept: Any = self._reader.get(kind, object_id)
         if kept is None or kept.stack_id != self._result.stack_id:
             reason = f"the {SCHEMA[kind].label} {spec.annotations.name} of that release has been removed"
@@ -231,14 +254,22 @@ class StackParts:
         return object_id
 
     def _slot_volumes_without_policy(self) -> list[VolumeSpec]:
-        """Returns the stored volumes for slots that are still mounted. A request lists them only with a policy."""
+        """Returns policy-free specs for the stack's stored per-slot volumes that the request mounts but omits.
+
+        A per-slot volume has ``{{.Task.Slot}}`` in its name. A request lists such a volume only if it has a policy,
+        such as a backup, so deploying these specs clears the policies that were removed from the file.
+        """
         mounted = {record_name(mount.source) for each in self._spec.services for mount in each.task.container.mounts}
         unlisted = mounted - {volume.annotations.name for volume in self._spec.volumes}
         stored = (item.spec.annotations for item in self._reader.find(Volume, stack_id=self._result.stack_id))
         return [VolumeSpec(annotations=each) for each in stored if SLOT in each.name and each.name in unlisted]
 
     def _with_policies(self, spec: VolumeSpec, stored: VolumeSpec) -> VolumeSpec:
-        """Returns the spec to store. A rollback keeps the policies: earlier ones could end backups, or forget them."""
+        """Returns the volume spec to store, and warns about changes to its policies, such as backups.
+
+        A deploy uses `spec` as it is. A rollback keeps the `stored` policies, because earlier policies could end the
+        volume's backups, or forget existing ones.
+        """
         name = spec.annotations.name
         if self._restored is None:
             if stored.HasField("backup") and not spec.HasField("backup"):
@@ -255,10 +286,11 @@ class StackParts:
         return kept
 
     def _volume(self, spec: Any) -> None:
-        """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
+        """Adds a volume to the deployment. An existing volume without a stack is adopted, which preserves its data."""
         found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
         if found is not None and found.stack_id not in ("", self._result.stack_id):
-            self.own(Volume, spec.annotations.name)  # raises, because it is another stack's
+            # This raises AlreadyExists, because the volume belongs to another stack.
+            self.own(Volume, spec.annotations.name)
         owner = owner_by_name(self._reader, Volume, spec.annotations.name)
         if owner != self._result.team:
             why = (
@@ -285,26 +317,37 @@ class StackParts:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, found)
 
     def find_declared(self, service: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
-        """Resolves a reference by name. A stack's services may use only what the stack declares."""
+        """Resolves a service's reference to a network, secret or config, and returns the object's ID and name.
+
+        A stack's services may use only what the stack declares. A rollback keeps the release's own `object_id` if that
+        object still exists.
+
+        Raises:
+            InvalidArgument: the stack does not declare the name.
+        """
         known = {Network: self.networks, Secret: self._secrets, Config: self._configs}[kind]
         if name not in known:
             label = SCHEMA[kind].label
             reason = f"service {service} uses {label} {name}, which the stack does not declare"
             advice = f"declare it under {label}s, or as external"
-            if (full_name := f"{self._spec.name}_{name}") in known:  # a label of routes takes full names
+            # A label that defines routes needs the full name, with the stack's prefix.
+            if (full_name := f"{self._spec.name}_{name}") in known:
                 advice = f"write its full name, {full_name}"
             raise InvalidArgument(self._what, reason, advice)
         if self._restored is None or not object_id or object_id == known[name]:
             return known[name], name
         used: Any = self._reader.get(kind, object_id)
         if used is not None and not pruning.is_marked(used):
-            return object_id, name  # the service had an earlier content than the rest of that release
+            return object_id, name  # The service used older content than the rest of that release.
         label = SCHEMA[kind].label
         self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
         return known[name], name
 
     def prune(self, kept_service_ids: Collection[str]) -> None:
-        """Marks the networks, secrets and configs that are no longer in the file, unless a kept service uses them."""
+        """Marks for deletion the stack's networks, secrets and configs that are no longer in the stack file.
+
+        An object gets a warning instead if a service outside the stack, or one of `kept_service_ids`, still uses it.
+        """
         stack_id = self._result.stack_id
         dependents = pruning.outside_dependents(self._reader, stack_id, kept_service_ids)
         marked: list[Network | Secret | Config] = [

@@ -1,6 +1,7 @@
-"""Finds the platforms of the pins that came without them, from a node's store or from a client.
+"""Looks up which platforms a pinned image supports, if the pin came without them.
 
-The platforms only guide the scheduler, so a lookup that fails or takes too long leaves them unknown.
+That happens when the pin is from a node's image store or from a client. The platforms only guide the scheduler, so a
+lookup that fails or takes too long leaves them unknown.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ _WAIT_S = defaults.IMAGE_PLATFORMS_WAIT_MS / 1000
 
 
 class PlatformLookup:
-    """Looks in the stored services, then on the trusted nodes, and then in the registry.
+    """Finds the platforms (OS and architecture) that the pinned images of some services support.
+
+    It looks in the stored services, then on the trusted nodes, and then in the registry.
 
     Args:
         reader: the cluster state.
@@ -49,7 +52,7 @@ class PlatformLookup:
         self._stored = [spec.task for service in services for spec in (service.spec, service.previous.spec)]
 
     async def completed(self, pins: Mapping[str, Pin]) -> dict[str, Pin]:
-        """Returns the pins with the platforms of the services' own images."""
+        """Returns a copy of `pins` in which the missing platforms of the services' container images are filled in."""
         containers = {spec.task.container.image: spec.task.container for spec in self._specs}
         unknown = [image for image in containers if not pins[image].platforms]
         found = await in_batches(
@@ -59,7 +62,10 @@ class PlatformLookup:
         return {**pins, **learned}
 
     async def complete_specs(self) -> None:
-        """Adds the platforms to the specs themselves, which a rollback has restored with their pins."""
+        """Fills in the missing image platforms directly in the services' specs.
+
+        This is for a rollback, whose restored specs already contain their pins.
+        """
         unknown = [spec.task for spec in self._specs if not platforms_of(spec.task)]
         found = await in_batches(lambda task: self._find(task.container.image, task.container.image_digest), unknown)
         for task, platforms in zip(unknown, found, strict=True):
@@ -67,10 +73,11 @@ class PlatformLookup:
 
     async def _find(self, image: str, digest: str, pull_policy: str = "") -> Platforms:
         if "sha256:" not in digest:
-            return ()  # a plan's placeholder
+            return ()  # This is a placeholder that a plan uses for an unresolved image.
         stored = [task for task in self._stored if is_same_image(digest, task.container.image_digest)]
         platforms = max(map(platforms_of, stored), key=len, default=()) or await self._ask_nodes(image, digest)
-        # Each update of a service would wait again for a registry that is out of reach, so only a new pin asks it.
+        # Ask the registry only for a new pin. Otherwise each update of a service would wait again for a registry that
+        # is unreachable.
         is_new_in_registry = not stored and "@" in digest and pull_policy != "never"
         if platforms or not is_new_in_registry or self._credentials_for is None:
             return platforms
@@ -81,7 +88,10 @@ class PlatformLookup:
         return ()
 
     async def _ask_nodes(self, image: str, digest: str) -> Platforms:
-        """Asks only the trusted nodes. Another could claim that the image runs on no platform but its own."""
+        """Asks the trusted nodes which platforms an image supports. The result is empty if none knows in time.
+
+        An untrusted node could claim that the image runs on no platform but its own.
+        """
         trusted = [node for node in self._calls.ready_nodes() if is_trusted(self._calls.teams, node, image)]
         call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
         with suppress(TimeoutError):

@@ -19,14 +19,16 @@ from orch_rpc.errors import PolicyRefusal
 def prune_services(
     reader: StoreReader, stack: Stack, pruned: Sequence[Service], result: Deployment, now_ms: int
 ) -> None:
-    """Removes each pruned service, or marks it as pending removal.
+    """Adds the removal of the `pruned` services, which are no longer in the stack file, to a deployment.
 
-    `result` already has the other services of the deploy.
+    Where possible, a service is only marked as pending removal, so that it keeps running until the release has
+    succeeded. It is removed at once if it does nothing useful, conflicts with the new services, or uses resources that
+    they need. `result` must already contain the other services of the deploy.
     """
     written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
     useful = [service for service in pruned if is_worth_keeping(reader, service)]
     if not any(service.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS for service in written):
-        # This deploy tries nothing new, but it may repeat one that has not succeeded.
+        # This deploy starts no rollout, but it may repeat a deploy that has not succeeded.
         is_open = stack.current.phase != ROLLOUT_PHASE_SUCCEEDED
         useful = [service for service in useful if service.is_pending_removal and is_open]
     reasons = stop_first_reasons(reader, useful, written)
@@ -51,7 +53,10 @@ def prune_services(
 def _lack_of_room(
     reader: StoreReader, written: Sequence[Service], pending_removal: Sequence[Service], now_ms: int
 ) -> str:
-    """Returns why the written services do not fit beside those pending removal, or an empty string."""
+    """Returns why a deploy's services do not fit while those pending removal keep running, or "" if they do.
+
+    The reason is either the team's quota, or the resources that the old services have reserved.
+    """
 
     def unplaced(services: Sequence[Service]) -> int:
         return sum(plan.unplaced for plan in DryRun(reader, services, [each.id for each in services], now_ms).plans())

@@ -1,4 +1,7 @@
-"""Marks the networks, secrets and configs that are removed while in use. `cleanup.removal` deletes them."""
+"""Marks networks, secrets and configs for deferred deletion, because they may still be in use.
+
+`cleanup.removal` deletes a marked object once nothing uses it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _Resource = TypeVar("_Resource", bound=Network | Secret | Config)
 
 
 def superseded_name(name: str, object_id: str) -> str:
-    """Returns the name that a secret or config gets when new content takes over ``name``."""
+    """Returns the name that an old secret or config is renamed to when new content takes over ``name``."""
     return f"{name[:54]}.{object_id[:8]}"
 
 
@@ -29,7 +32,11 @@ def is_marked(item: StoreObject) -> bool:
 
 
 def marked(item: _Resource, *, keep_for_rollback: bool = False) -> _Resource:
-    """Returns a copy that is deleted once nothing uses it. Networks are not kept: a rollback creates them again."""
+    """Returns a copy of a network, secret or config that is marked for deletion once nothing uses it.
+
+    With `keep_for_rollback`, a secret or config is also kept for a rollback of its stack. Networks are never kept for
+    that, because a rollback creates them again.
+    """
     edited = copy_of(item)
     if isinstance(edited, Network):
         edited.pending_delete = True
@@ -39,21 +46,24 @@ def marked(item: _Resource, *, keep_for_rollback: bool = False) -> _Resource:
 
 
 def renamed(item: _Resource) -> _Resource:
-    """Returns a renamed copy, which frees the original name for its replacement."""
+    """Returns a renamed copy of a network, secret or config, which frees its name for a replacement."""
     edited = copy_of(item)
     edited.spec.annotations.name = superseded_name(item.spec.annotations.name, item.id)
     return edited
 
 
 def marked_networks(reader: StoreReader, stack_id: str, declared: Collection[str]) -> Iterator[Network]:
-    """Yields marked copies of the stack's networks whose names are not ``declared``."""
+    """Yields a copy, marked for deletion, of each of a stack's networks whose name is not in ``declared``."""
     for network in reader.find(Network, stack_id=stack_id):
         if network.spec.annotations.name not in declared and not network.pending_delete:
             yield marked(network)
 
 
 def marked_contents(owned: Collection[Secret | Config], declared: Collection[str]) -> Iterator[Secret | Config]:
-    """Yields marked copies of the secrets or configs whose names are not ``declared``, and of their old versions."""
+    """Yields a copy, marked for deletion, of each secret or config whose name is not in ``declared``.
+
+    That includes the objects with its superseded content. All of them are kept for a rollback.
+    """
     for item in owned:
         name = item.spec.annotations.name
         labels = item.spec.annotations.labels
@@ -62,12 +72,16 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
         if SUPERSEDED_LABEL in labels and any(
             superseded_name(declared_name, item.id) == name for declared_name in declared
         ):
-            continue  # an earlier version of one that is still declared
+            continue  # This is the superseded content of a secret or config that is still declared.
         yield marked(item, keep_for_rollback=True)
 
 
 def outside_dependents(reader: StoreReader, stack_id: str, kept_service_ids: Collection[str] = ()) -> dict[str, str]:
-    """Names a dependent for each object ID in use by another stack, or by a one-off or kept service of this stack."""
+    """Returns the networks, secrets and configs that services outside a stack's deploy still use.
+
+    Those services are the ones that are not in the stack, its one-off containers, and `kept_service_ids`. The result
+    maps each object's ID to a phrase that names one such service, for use in messages.
+    """
     dependents = {}
     for service in reader.all(Service):
         is_one_off = service.spec.task.standalone.like_service_id

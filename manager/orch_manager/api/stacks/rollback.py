@@ -26,15 +26,17 @@ from orch_rpc.errors import NotFound
 
 
 def release_to_restore(reader: StoreReader, request: ApplyStackRequest, what: str) -> StackRelease:
-    """Returns the release that a rollback asks for, with the secrets and certificates that it keeps.
+    """Returns the release that a rollback request restores, adjusted to keep current certificates and secrets.
+
+    `kept_secrets.as_restored` describes the adjustments.
 
     Raises:
         NotFound: the stack or the release does not exist.
-        FailedPrecondition: the release never succeeded, or there is none to return to.
+        FailedPrecondition: the release never succeeded, or there is no release to return to.
     """
     stack = _stack(reader, request.spec.name, what)
     if request.request_id and request.request_id == stack.current.request_id:
-        return stack.current  # a retry of the rollback that made this release
+        return stack.current  # This is a retry of the rollback that created the current release.
     return choose_release(
         reader,
         stack,
@@ -45,7 +47,7 @@ def release_to_restore(reader: StoreReader, request: ApplyStackRequest, what: st
 
 
 def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
-    """Returns what differs between two releases of a stack, or between one and what runs.
+    """Returns the differences between two releases of a stack, or between a release and what is running.
 
     Raises:
         NotFound: the stack or a release does not exist.

@@ -1,4 +1,7 @@
-"""Finds the port of routes and HTTP checks that name none: the only published one, or else the image's only one."""
+"""Chooses the container port for routes and HTTP health checks that do not specify one.
+
+It is the service's only published port, or else the only port that the image exposes.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +40,18 @@ async def read_exposed_ports(
     what: str,
     credentials_for: Callable[[str], RegistryLogin | None] | None,
 ) -> None:
-    """Adds their ports to the pins that routes depend on. Without `credentials_for`, no registry is asked."""
+    """Looks up the exposed TCP ports of images, and stores them in the pins in `facts`.
+
+    It does so only for services that publish no TCP port and have a route or HTTP health check without a port. The
+    nodes are asked first and then the registry, unless `credentials_for` is None.
+    """
     unpublished = (spec for spec in specs if not tcp_targets(spec.endpoint.ports))
     needy = (spec for spec in unpublished if _without_port(spec) or _check_needs_port(spec))
     for image in sorted({spec.task.container.image for spec in needy}):
         pin = facts.pins[image]
         digest = pin.digest
         if "sha256:" not in digest:
-            continue  # a plan's placeholder
+            continue  # This is a placeholder that a plan uses for an unresolved image.
         call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
         found = []
         async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
@@ -70,10 +77,13 @@ def _exposed(config_json: bytes) -> list[str]:
 
 
 def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[str, Pin], what: str) -> None:
-    """Gives routes and the HTTP check a port. While the image is unknown, as before a build, they keep theirs.
+    """Fills in the port of each route and HTTP health check in `spec` that does not specify one.
+
+    The port is the service's only published port, or else the image's only exposed port. A health check prefers the
+    port of the routes. While the image is unknown, as before a build, the ports of the `current` service are kept.
 
     Raises:
-        InvalidArgument: there is not exactly one candidate.
+        InvalidArgument: there is not exactly one port to choose.
     """
     image = spec.task.container.image
     published = tcp_targets(spec.endpoint.ports)

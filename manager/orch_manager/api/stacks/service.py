@@ -1,4 +1,7 @@
-"""Applies, plans and removes stacks. This module does the I/O around `deploy`."""
+"""Handles the API calls that deploy, plan, stop, start and remove stacks.
+
+This module does the I/O: it asks the nodes and writes to the store. The module `deploy` computes the changes.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ _log = loggers.get("control")
 
 @dataclass(frozen=True, slots=True)
 class _WantedImages:
-    """What is known about a stack's images before they are resolved, by reference."""
+    """What is known about a stack's images before they are resolved. Each dict is keyed by image reference."""
 
     pull_policies: dict[str, str] = field(default_factory=dict)
     running: dict[str, Pin] = field(default_factory=dict)
@@ -93,7 +96,10 @@ class StackApi:
         self._ids = ids
 
     async def apply(self, request: ApplyStackRequest) -> ApplyStackResponse:
-        """Deploys a stack atomically.
+        """Deploys or rolls back a stack in one transaction. It does not wait for the tasks to start.
+
+        If the request has `confirm_grants` set and the stack needs privileges that must be confirmed, nothing is
+        written and the response only lists the privileges.
 
         Raises:
             OrchError: the stack is invalid or could not be written.
@@ -166,7 +172,7 @@ class StackApi:
         )
 
     async def set_stopped(self, request: SetStackStoppedRequest) -> SetStackStoppedResponse:
-        """Stops or starts services of a stack. Raises like `write_stopped`."""
+        """Stops or starts services of a stack. Raises NotFound if the stack or a service does not exist."""
         action = f"{'stop' if request.stop else 'start'} stack {request.name}"
         what = f"cannot {action}"
         write = rechecked(request, partial(write_stopped, request, what))
@@ -174,7 +180,7 @@ class StackApi:
             return await self._store.update(write, reason=action, in_thread=True)
 
     async def plan_stop_or_start(self, request: SetStackStoppedRequest) -> PlanStackResponse:
-        """Returns what `set_stopped` would change, and raises its errors."""
+        """Returns what `set_stopped` would change, without writing anything. It raises the same errors."""
         what = f"cannot {'stop' if request.stop else 'start'} stack {request.name}"
         effects = PlanStackResponse()
 
@@ -187,7 +193,7 @@ class StackApi:
         return effects
 
     async def remove(self, request: RemoveStackRequest) -> RemoveStackResponse:
-        """Marks a stack for removal. The control loops delete it after its last object.
+        """Marks a stack and its services for removal. The control loops delete the stack after its last object.
 
         Raises:
             NotFound: the stack does not exist.
@@ -199,7 +205,8 @@ class StackApi:
             if not found:
                 raise NotFound(what, "there is no stack with this name", "list them with orch stack ls")
             response = RemoveStackResponse(stack_id=found[0].id)
-            free_bytes = defaults.STACK_BYTES  # the control loops mark the services that do not fit
+            # Limit the size of this transaction. The control loops mark the services that do not fit.
+            free_bytes = defaults.STACK_BYTES
             for service in transaction.find(Service, stack_id=found[0].id):
                 if not service.pending_delete and free_bytes > 0:
                     free_bytes -= service.ByteSize()
@@ -232,7 +239,11 @@ class StackApi:
     async def _with_restored_spec(
         self, request: ApplyStackRequest, what: str
     ) -> tuple[ApplyStackRequest, StackRelease | None]:
-        """Turns a rollback into the deploy of a stored release, and authorises it as if the caller had sent that."""
+        """Converts a rollback request into a deploy request for the stored release that it restores.
+
+        The new request is authorised as if the caller had sent it. Returns that request and the release, or the
+        unchanged request and None if it is not a rollback.
+        """
         if not request.HasField("rollback"):
             return request, None
 
@@ -265,9 +276,12 @@ class StackApi:
         unbuilt: Sequence[str] = (),
         read_only: bool = False,
     ) -> ResolvedImages:
-        """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
+        """Does the work before a deploy's transaction or plan, and returns the resolved images and warnings.
+
+        It validates the stack, checks it against the current state, and queries the nodes for images and ports.
+        """
         check_logins(request.logins, what)
-        if restored is not None:  # it is valid and pinned
+        if restored is not None:  # A restored release is already validated and pinned.
             services = self._store.find(Service, stack_id=resolve(self._store, Stack, request.spec.name).id)
             tasks = (spec.task for spec in request.spec.services)
             await check_restorable(self._calls, tasks, (service.spec.task for service in services), what)
@@ -315,7 +329,7 @@ class StackApi:
     def _check(
         self, request: ApplyStackRequest, what: str, unbuilt: Sequence[str], *, read_only: bool
     ) -> _WantedImages:
-        """Checks a stack as far as that is possible without asking nodes."""
+        """Validates a stack as far as is possible without asking nodes, and returns the images to resolve."""
         if problems := [*islice(validation.stack(request.spec), validation.MAX_PROBLEMS)]:
             raise InvalidArgument(what, "; ".join(problems), "fix the stack file and try again")
         if request.resolve_image not in ("", "always", "changed", "never"):
@@ -332,9 +346,9 @@ class StackApi:
         return _WantedImages({container.image: container.pull_policy for container in containers}, running, retained)
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
-        """Returns the current pins of the image references that this deploy leaves unchanged.
+        """Returns the pins that a stack's services run now, for the image references that the deploy keeps.
 
-        A pin counts only if all services with that reference have it.
+        The result is keyed by reference. A reference is included only if all services that use it have the same pin.
         """
         current = {service.spec.annotations.name: service for service in self._store.all(Service)}
         running: dict[str, Pin] = {}

@@ -1,4 +1,4 @@
-"""Describes a stack as it is stored now, in the form of a release of its history."""
+"""Builds a `StackRelease`, an entry of a stack's history, from the stack's objects as they are stored now."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _KINDS: Final[tuple[Any, ...]] = (Service, Network, Secret, Config, Volume)
 
 
 def snapshot(reader: StoreReader, stack_id: str, name: str) -> StackRelease:
-    """Returns a release with the stack's objects, and nothing about who deployed them or when."""
+    """Returns a release that describes a stack's stored objects. Its number, author and time are left unset."""
     release = StackRelease(spec=StackSpec(name=name))
     for kind in _KINDS:
         for item in sorted(filter(is_declared, reader.find(kind, stack_id=stack_id)), key=name_of):
@@ -31,7 +31,7 @@ def snapshot(reader: StoreReader, stack_id: str, name: str) -> StackRelease:
 
 
 def amend(reader: StoreReader, release: StackRelease, item: Part, *, is_removed: bool) -> None:
-    """Brings one object of a snapshot up to date."""
+    """Updates a release in place to reflect that one object was added, changed or removed."""
     entries = _entries(release, item)
     for index in reversed(range(len(entries))):
         if entries[index].annotations.name == name_of(item):
@@ -50,26 +50,34 @@ def content_ids(release: StackRelease, kind: Any) -> Any:
 
 
 def is_declared(item: Part) -> bool:
-    """Returns whether an object corresponds to a stack file entry. Objects being removed do not."""
+    """Returns whether an object of a stack corresponds to an entry in its stack file.
+
+    Objects that are being removed, superseded secrets and configs, and one-off containers do not.
+    """
     if isinstance(item, Service) and item.spec.task.standalone.like_service_id:
-        return False  # a one-off command is not a new release of its stack
+        return False  # A one-off command must not create a new release of its stack.
     if isinstance(item, Service | Network):
         return not item.pending_delete
     return isinstance(item, Volume) or not is_obsolete(item)
 
 
 def declaration(reader: StoreReader, item: Part) -> Any:
-    """Returns an object's spec as stored in a stack release, with data omitted and networks referenced by name."""
+    """Returns an object's spec in the form in which a stack's release stores it.
+
+    The data of secrets and configs is omitted, networks are referenced by name, and the effects of restarts and
+    autoscaling are left out.
+    """
     if isinstance(item, Network | Volume):
         return item.spec
     if not isinstance(item, Service):
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
     spec = copy_spec(item.spec)
-    spec.task.force_update = 0  # a restart is not a new release
+    spec.task.force_update = 0  # A restart must not count as a new release.
     spec.task.pod_revision = 0
     main = pod_services(reader, item)[0].spec if sidecar_target(spec.task) else spec
     if main.HasField("autoscale") and spec.mode.replicated.replicas:
-        spec.mode.replicated.replicas = main.autoscale.min_replicas  # nor is autoscaling
+        # Autoscaling must not count as a new release either.
+        spec.mode.replicated.replicas = main.autoscale.min_replicas
     for attachment in spec.task.networks:
         if network := reader.get(Network, attachment.target):
             attachment.target = name_of(network)
@@ -82,7 +90,7 @@ def _entries(release: StackRelease, item: Part) -> Any:
 
 def _add(reader: StoreReader, release: StackRelease, item: Part) -> None:
     if isinstance(item, Service) and is_standalone(item):
-        return  # a container with the stack's label is not deployed, and not rolled back
+        return  # A standalone container with the stack's label is neither deployed nor rolled back.
     if isinstance(item, Service) and item.is_pending_removal:
         return
     _entries(release, item).append(declaration(reader, item))
@@ -91,7 +99,7 @@ def _add(reader: StoreReader, release: StackRelease, item: Part) -> None:
 
 
 def list_externals(spec: StackSpec) -> None:
-    """Declares as external whatever the services of a stack use, and the stack does not have."""
+    """Sets a stack spec's external networks, secrets and configs to those that it uses but does not define."""
     tasks = [service.task for service in spec.services]
     used = {
         "networks": {network.target for task in tasks for network in task.networks},

@@ -13,8 +13,8 @@ def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
     left = {item.annotations.name: item for item in sorted(services, key=lambda item: item.annotations.name)}
     ordered: list[ServiceSpec] = []
 
-    # The path is a list because a chain of dependencies can be longer than Python's stack.
-    # It starts with a stand-in that depends on every service.
+    # This is a depth-first search with an explicit stack, because a chain of dependencies can exceed Python's recursion
+    # limit. It starts with a dummy root that depends on every service.
     path: list[tuple[ServiceSpec | None, Iterator[str]]] = [(None, iter(list(left)))]
     while path:
         dependent, dependencies = path[-1]
@@ -30,7 +30,10 @@ def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
 
 
 def without_tunables(spec: ClusterSpec) -> ClusterSpec:
-    """Returns a copy with only the settings that cannot change."""
+    """Returns a copy of the cluster's spec without the settings that a plain update may change.
+
+    Comparing two such copies shows whether an update touches any other setting.
+    """
     stripped = ClusterSpec()
     stripped.CopyFrom(spec)
     stripped.ClearField("annotations")

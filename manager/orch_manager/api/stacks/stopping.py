@@ -1,4 +1,4 @@
-"""Stops and starts the services of a stack. `releases.stops` says what that does to each."""
+"""Stops and starts the services of a stack. `releases.stops` defines the effect on each service."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from orch_rpc.errors import NotFound
 
 
 def write_stopped(request: SetStackStoppedRequest, what: str, transaction: Transaction) -> SetStackStoppedResponse:
-    """Stops or starts the requested services. Repeating a request changes nothing.
+    """Marks the requested services of a stack as stopped or started, in a transaction. It is idempotent.
+
+    If the request names no service, it applies to the whole stack.
 
     Raises:
         NotFound: the stack or one of the services does not exist.
@@ -39,7 +41,8 @@ def write_stopped(request: SetStackStoppedRequest, what: str, transaction: Trans
             transaction.update(as_stopped(service, now_ms))
         elif is_stopped(service) and not request.stop:
             transaction.update(as_started(transaction, service, now_ms))
-        if request.stop or not service.is_pending_removal:  # the release that continues may remove it
+        # A start does not list a service that is pending removal, because the release now continues and may remove it.
+        if request.stop or not service.is_pending_removal:
             response.services.append(name_of(service))
             if request.stop != is_stopped(service):
                 response.changed.append(name_of(service))
@@ -55,7 +58,10 @@ def write_stopped(request: SetStackStoppedRequest, what: str, transaction: Trans
 
 
 def describe_set_stopped(request: SetStackStoppedRequest, what: str, transaction: Transaction) -> PlanStackResponse:
-    """Runs `write_stopped`, and returns the services that it has changed and the updates that it has paused."""
+    """Returns the plan for stopping or starting a stack's services, by running `write_stopped` in `transaction`.
+
+    The plan lists the services that change, the tasks that stop, and the updates that become paused.
+    """
     stacks = transaction.find(Stack, name=request.name)
     before = _services(transaction, stacks[0]) if stacks else {}
     write_stopped(request, what, transaction)
@@ -64,7 +70,7 @@ def describe_set_stopped(request: SetStackStoppedRequest, what: str, transaction
         if is_stopped(service) != is_stopped(before[name]):
             plan.changes.add(change=CHANGE_KIND_UPDATE, kind=OBJECT_KIND_SERVICE, id=service.id, name=name)
             live = sum(map(should_run, transaction.find(Task, service_id=service.id)))
-            if request.stop and live:  # `DryRun` leaves out stopped services
+            if request.stop and live:  # Count these tasks here, because `DryRun` leaves out stopped services.
                 plan.placements.add(service_name=name, stopped=live)
         if service.update_status.state != before[name].update_status.state:
             plan.warnings.append(f"{name}: {service.update_status.message}")
@@ -77,7 +83,10 @@ def _services(reader: StoreReader, stack: Stack) -> dict[str, Service]:
 
 
 def _selected(reader: StoreReader, stack: Stack, names: Sequence[str], what: str) -> list[Service]:
-    """Returns the named services with the other members of their pods. No name means all."""
+    """Returns the named services of a stack, with the other members of their pods.
+
+    If `names` is empty, it returns all of the stack's services. Raises NotFound for an unknown name.
+    """
     services = _services(reader, stack)
     selected = set() if names else set(services)
     for name in names:

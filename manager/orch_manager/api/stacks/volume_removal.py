@@ -22,7 +22,11 @@ from orch_proto.objects_pb2 import Service, Stack, Volume
 
 
 def stack_volumes(reader: StoreReader, stack: str, listing: Sequence[NodeResponse]) -> list[StackVolume]:
-    """Returns the copies in a completed listing that concern a stack, which may be gone already."""
+    """Returns the volume copies that belong to a stack, each with the decision whether it may be deleted.
+
+    A copy is one node's data for a volume. `listing` has the nodes' lists of volumes, completed by
+    `VolumeCalls.complete`. The stack may already have been removed.
+    """
     by_name: dict[str, dict[str, LocalVolume]] = {}
     for response in listing:
         for copy in response.result.volume_list.volumes:
@@ -34,9 +38,9 @@ def stack_volumes(reader: StoreReader, stack: str, listing: Sequence[NodeRespons
 
 
 class _Rules:
-    """Decides which volumes may be removed with one stack.
+    """Decides which volumes may be deleted together with one stack.
 
-    A name alone proves nothing: ``shop_x_data`` may be of ``shop`` or ``shop_x``.
+    A volume's name does not prove which stack it belongs to: ``shop_x_data`` may belong to ``shop`` or to ``shop_x``.
     """
 
     def __init__(self, reader: StoreReader, name: str) -> None:
@@ -47,10 +51,13 @@ class _Rules:
         self._reasons = _reasons_to_keep(reader, stack.id)
 
     def decide(self, volume: str, copies: dict[str, LocalVolume]) -> Iterator[StackVolume]:
-        """Yields the decision for each of a volume's copies, which are given by node ID, if it concerns the stack."""
+        """Yields a `StackVolume` for each of a volume's copies that belongs to the stack.
+
+        `copies` is keyed by node ID. An entry without a `keep_reason` or an `obstacle` may be deleted.
+        """
         original = restored_name(volume)
         is_on_record = bool(self._declared.certain(original)) or self._name in self._recorded_stacks(original)
-        # A node may lie, so a label condemns only the copy that has it.
+        # A node may lie about labels, so a stack label counts only for the copy that has it.
         concerned = [node_id for node_id, copy in copies.items() if is_on_record or _creator(copy) == self._name]
         if not concerned:
             return
@@ -64,7 +71,7 @@ class _Rules:
             yield entry
 
     def _recorded_stacks(self, volume: str) -> set[str]:
-        """Returns the stacks that the store names as a volume's."""
+        """Returns the names of the stacks that a volume belongs or belonged to, according to the store."""
         stacks = {stack_label(record.spec) for record in self._reader.find(Volume, name=volume)}
         return stacks.union(copy.left_by.stack for copy in copies_of(self._reader, volume)) - {""}
 
@@ -75,7 +82,10 @@ class _Rules:
         return was_external and not self._declared.certain(volume)
 
     def _use_reason(self, volume: str) -> str:
-        """Returns why a volume is not the stack's alone, or an empty string."""
+        """Returns why a volume must survive the stack's removal because it is not the stack's alone, or "".
+
+        For example, the volume may be external, be used by other services, or have another owner.
+        """
         if is_from_before_restore(volume):
             return "it has the data from before a restore"
         if self._is_external(volume):
@@ -88,19 +98,26 @@ class _Rules:
         return ""
 
     def _origin_reason(self, volume: str, copies: dict[str, LocalVolume]) -> str:
-        """Returns why a volume may have data from elsewhere, as one with a ``name:`` can, or an empty string."""
+        """Returns why a volume must survive the stack's removal because its data may come from elsewhere, or "".
+
+        That can happen if the stack file sets the volume's ``name:``.
+        """
         creators = {_creator(copy) for copy in copies.values() if not copy.is_unseen and not copy.is_missing}
         if others := (creators | self._recorded_stacks(volume)) - {"", self._name}:
             return f"it has data of stack {min(others)}"
         if any(copy.left_by.is_shared for copy in copies_of(self._reader, volume)):
             return "it has data of another stack"
-        # An import or a restore sets no label, so a volume that is named after the stack needs none.
+        # An import or a restore sets no stack label, so a volume that is named after the stack does not need one.
         if "" in creators and not volume.startswith(f"{self._name}_"):
             return "the stack did not create it"
         return ""
 
     def _data_reason(self, volume: str, copies: dict[str, LocalVolume]) -> str:
-        """Returns why only a command that names a volume may remove it, or an empty string."""
+        """Returns why a volume's data is too risky to delete along with its stack, or an empty string.
+
+        Such a volume mounts another file system, is lost, or has a copy with data that no other copy has. Only a
+        command that names the volume may remove it.
+        """
         for node_id, copy in copies.items():
             node = node_name(self._reader, node_id)
             if copy.options:
@@ -118,7 +135,10 @@ def _creator(copy: LocalVolume) -> str:
 
 
 def _reasons_to_keep(reader: StoreReader, stack_id: str) -> VolumePatterns[str]:
-    """Describes who outside a stack needs each volume, whether or not they have a task now."""
+    """Returns the volumes that services outside a stack need, as name patterns with a reason for each.
+
+    A service counts whether or not it has a task now, and so does a revision that a rollback could restore.
+    """
     services = [each for each in reader.all(Service) if not stack_id or each.stack_id != stack_id]
     stacks = [each for each in reader.all(Stack) if each.id != stack_id]
     reasons: dict[str, str] = {}

@@ -1,4 +1,7 @@
-"""Warns about a deploy that will not use its volumes as the file suggests: they start empty, or get two writers."""
+"""Warns when a deploy will not use its volumes as the user probably expects.
+
+A volume may start empty although it should have data, or two services may write to it at once.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ from orch_support.text import did_you_mean
 
 
 def external_without_data(reader: StoreReader, spec: StackSpec) -> set[str]:
-    """Returns the local volumes that a stack mounts without defining them, and whose data is not on record."""
+    """Returns the names of a stack's external local volumes for which the store knows no current copy.
+
+    An external volume is one that the stack mounts without defining it.
+    """
     mounted = {source for service in spec.services for source in volume_sources(service.task) if "{{" not in source}
     external = mounted - {volume.annotations.name for volume in spec.volumes}
     return {
@@ -27,7 +33,10 @@ def external_without_data(reader: StoreReader, spec: StackSpec) -> set[str]:
 
 
 def volume_warnings(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
-    """Yields the warnings for a stack. They suggest only the names of volumes that the caller may see."""
+    """Yields warnings about the volumes of a stack that would unexpectedly start empty.
+
+    The warnings suggest only the names of volumes that the caller may see.
+    """
     external = sorted(external_without_data(reader, spec))
     unknown = [name for name in external if not copies_of(reader, name) and not reader.find(Volume, name=name)]
     known = {copy.volume for copy in reader.all(VolumeCopy)} if unknown else set()
@@ -50,7 +59,11 @@ def volume_warnings(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
 
 
 def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
-    """Warns about each new volume whose data a removed stack has left under the same keys of volume and service."""
+    """Yields a warning for each new volume that starts empty because its stack seems to have been renamed.
+
+    The sign of a renaming is that a removed stack has left data behind, under the same volume and service keys of the
+    stack file.
+    """
     defined = (volume.annotations.name for volume in spec.volumes)
     new = [name for name in defined if not reader.find(Volume, name=name) and not copies_of(reader, name)]
     if not new:
@@ -60,7 +73,7 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
     services = {service.annotations.name.removeprefix(spec.name) for service in spec.services}
     for name in new:
         if not name.startswith(f"{spec.name}_"):
-            continue  # a name that the file sets does not change with the stack's
+            continue  # A name that the file sets explicitly does not change when the stack is renamed.
         key = name.removeprefix(spec.name)
         for copy in copies:
             if not copy.volume.endswith(key):
@@ -74,7 +87,10 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
 
 
 def two_writers(old: Service, created: Iterable[StoreObject]) -> Iterator[str]:
-    """Warns if a service that has left the file shares a volume with a new one, as it does after a renaming."""
+    """Yields a warning for each volume that both the service `old` and a newly created service would write to.
+
+    `old` is no longer in the stack file but keeps running. This happens when a service is renamed without ``--prune``.
+    """
     for new in created:
         if not isinstance(new, Service):
             continue

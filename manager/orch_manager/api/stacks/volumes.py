@@ -26,15 +26,20 @@ class StackVolumeApi:
         self._volumes = volumes
 
     async def plan(self, stack: str) -> StackVolumesResponse:
-        """Returns the copies that concern a stack, and why some must stay."""
+        """Returns the copies of a stack's volumes, each with any reason why it cannot be deleted with the stack.
+
+        The response also names the nodes that did not answer.
+        """
         listing, unreachable = await self._ask_nodes("")
         return StackVolumesResponse(volumes=await self._decide(stack, listing), unreachable_nodes=unreachable)
 
     async def remove(self, request: RemoveStackVolumeRequest) -> StackVolumesResponse:
-        """Checks a volume again, and deletes the named copies if they may still go.
+        """Deletes the requested copies of one volume of a removed stack, after checking again that this is safe.
+
+        The response gives the reason for each copy that was not deleted.
 
         Raises:
-            FailedPrecondition: the stack exists, or its services do.
+            FailedPrecondition: the stack is still deployed, or its services still exist.
         """
         name = request.volume
         what = f"cannot remove the volume {name}"
@@ -52,18 +57,21 @@ class StackVolumeApi:
         return StackVolumesResponse(volumes=copies)
 
     async def _ask_nodes(self, volume: str) -> tuple[list[NodeResponse], list[str]]:
-        """Returns the listing of one volume or of all, and the names of the nodes that did not answer."""
+        """Asks all nodes to list one volume, or all volumes if `volume` is empty.
+
+        Returns the listing, completed from the store, and the names of the nodes that did not answer.
+        """
         call = NodeCall(volume_list=VolumeListCall(name=volume))
         listing = await self._calls.call_all(await self._calls.nodes_to_call(None), call)
         answered = {each.node_id for each in listing if each.result.HasField("volume_list")}
         with translate_errors("cannot list the volumes"):
-            await self._store.read_barrier()  # a new leader may not have applied the latest services yet
+            await self._store.read_barrier()  # A new leader may not have applied the latest writes to services yet.
         await self._volumes.complete(call, listing, None)
         silent = (node for node in self._store.all(Node) if node.id not in answered)
         return listing, sorted(node_name(self._store, node.id) for node in silent)
 
     async def _decide(self, stack: str, listing: list[NodeResponse]) -> list[StackVolume]:
-        if not stack:  # it would match every volume without a label
+        if not stack:  # An empty name would match every volume without a stack label.
             raise InvalidArgument("cannot list the volumes of a stack", "its name is empty", "name the stack")
         return await in_thread(self._store, partial(stack_volumes, self._store, stack, listing))
 

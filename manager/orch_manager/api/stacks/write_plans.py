@@ -21,7 +21,11 @@ from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
 
 async def plan_write(store: Store, write: Callable[[Transaction], list[str]], now_ms: int) -> PlanStackResponse:
-    """Returns the plan of a write, which returns its warnings. Raises whatever the write raises."""
+    """Runs `write` in a transaction that is never committed, and returns a plan of its effects.
+
+    The plan lists the changed services, where their tasks would run, and the warnings that `write` returns. Errors from
+    `write` propagate.
+    """
 
     def simulate() -> PlanStackResponse:
         after = Transaction(PendingState(store), now_ms)
@@ -49,7 +53,7 @@ async def plan_write(store: Store, write: Callable[[Transaction], list[str]], no
 
 
 def _affected_services(reader: StoreReader, old: Node, new: Node) -> set[str]:
-    """Returns the services that may lose tasks on a node, or get some, when its spec changes."""
+    """Returns the IDs of the services that may lose or gain tasks on a node when its spec changes."""
     found = {task.service_id for task in reader.find(Task, node_id=new.id) if task_states.should_run(task)}
     is_relabelled = old.spec.annotations != new.spec.annotations
     is_activated = new.spec.availability == NODE_AVAILABILITY_ACTIVE and old.spec.availability != new.spec.availability
