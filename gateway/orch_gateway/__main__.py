@@ -25,7 +25,7 @@ async def _serve(options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Runs the gateway."""
+    """Parses the command line, and runs the gateway until it exits."""
     parser = argparse.ArgumentParser(prog="orch_gateway", description=__doc__)
     parser.add_argument("--run-dir", type=Path, required=True)
     parser.add_argument("--tls-names", nargs="*", default=[])

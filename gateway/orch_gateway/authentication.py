@@ -1,4 +1,8 @@
-"""Identifies clients by peer credentials, by their task's socket, or by a user certificate."""
+"""Identifies the clients of the Docker API, and provides the TLS contexts for remote clients.
+
+A local user is identified by the Unix socket's peer credentials, a task by the socket that is mounted into its
+container, and a remote user by a client certificate.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +24,17 @@ from orch_proto import defaults
 from orch_proto.ca_pb2 import IssueServerCertificateResponse
 from orch_rpc.callers import USER_ROLES
 
-#: Starts the name of a client that uses the socket of a task.
+#: The prefix of a client's name if the client is a task that connects through its own socket.
 TASK_PREFIX: Final = "task:"
 _PEER_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
 
 
 def unix_principal(listener: GatewayListener, client: socket.socket) -> Principal:
-    """Returns the client of a Unix socket. The colon in its name cannot occur in the name of a certificate."""
+    """Returns the identity of a client that has connected through a Unix socket.
+
+    A task's socket grants the role and team of its listener. Any other client is an administrator, named after its Unix
+    user. Both kinds of name contain a colon, so they cannot collide with the name in a certificate.
+    """
     if listener.kind == "task":
         return Principal(f"{TASK_PREFIX}{listener.task_name}", UserRole(listener.role), listener.team)
     credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
@@ -39,7 +47,10 @@ def unix_principal(listener: GatewayListener, client: socket.socket) -> Principa
 
 
 def certificate_principal(certificate: dict[str, Any], address: str) -> tuple[Principal, str]:
-    """Returns the holder of a verified certificate, and why its requests must be refused, if they must."""
+    """Returns the identity in a verified client certificate, and the reason to refuse its requests.
+
+    The reason is "" for a user's certificate. A node's certificate is signed by the same CA, but may not be used here.
+    """
     subject = dict(attribute for attributes in certificate["subject"] for attribute in attributes)
     name = subject["commonName"]
     role = USER_ROLES.get(subject.get("organizationalUnitName", ""))
@@ -51,7 +62,10 @@ def certificate_principal(certificate: dict[str, Any], address: str) -> tuple[Pr
 
 
 class TlsContexts:
-    """Server certificates and trusted roots from this node's manager. They are cached only briefly."""
+    """A cache of the TLS server contexts for the Docker API, one for each local IP address.
+
+    The server certificates and trusted roots come from this node's manager, and are cached only briefly.
+    """
 
     def __init__(self, manager_socket: Path, names: Sequence[str]) -> None:
         self._manager_socket = manager_socket
@@ -61,7 +75,7 @@ class TlsContexts:
         self._fetching = asyncio.Lock()
 
     async def for_address(self, local_address: str) -> ssl.SSLContext:
-        """Returns a context whose certificate is valid for the configured names and an IP address of this node.
+        """Returns a TLS server context whose certificate covers `local_address` and the configured names.
 
         Raises:
             OrchError: no manager runs on this node, or a name is not valid.
@@ -83,7 +97,7 @@ def _server_context(issued: IssueServerCertificateResponse, run_dir: Path) -> ss
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.num_tickets = 0
-    # The ssl module reads keys only from files. This one has no name and is on a tmpfs.
+    # The ssl module reads keys only from files, so the key goes into an unnamed temporary file on a tmpfs.
     with tempfile.TemporaryFile(dir=run_dir, buffering=0) as file:
         file.write(issued.key_pem + issued.certificate_pem)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")

@@ -1,4 +1,7 @@
-"""The gateway's access to the cluster. Every call is made in the name of the HTTP client, with that client's rights."""
+"""The gateway's access to the cluster, through the sockets of this node's manager and daemon.
+
+Every call is made in the name of the HTTP client, and with that client's rights.
+"""
 
 from __future__ import annotations
 
@@ -18,23 +21,26 @@ from orch_support import loggers
 
 log = loggers.get("gateway")
 
-#: How long a request that the node can serve on its own waits for an election.
+#: How long a request waits for a leader election if the node could also serve it without a leader.
 _ELECTION_WAIT_S: Final = 3.0
 
 
 class NoLeader(Unavailable):
-    """Raised for a request that needs the leader while there is none."""
+    """Raised when a request needs the cluster's leader, but the cluster has no leader."""
 
     def __init__(self, why: str = "", advice: str = "") -> None:
         super().__init__("the cluster has no leader", why, advice or "find the cause with `orch --stale cluster info`")
 
 
 class NoManager(Unavailable):
-    """Raised for a request that needs a manager while none listens here. Its message assumes a worker."""
+    """Raised when a request needs a manager, but no manager is listening on this node.
+
+    The message assumes that the node is a worker. `Backend.explain_no_manager` corrects it on a manager node.
+    """
 
 
 class Upstreams:
-    """The channels to this node's daemon and manager. All requests share them."""
+    """The gRPC channels to this node's daemon and manager, and other state that all requests share."""
 
     def __init__(self, run_dir: Path) -> None:
         self.logged_denials = RateLimit(
@@ -42,17 +48,17 @@ class Upstreams:
         )
         self.run_dir = run_dir
         self.sockets = LocalSockets(run_dir)
-        #: Whether the latest request about this node found no leader.
+        #: Whether the latest request for this node's containers, images or volumes found that there is no leader.
         self.is_leaderless = False
 
 
 class Backend:
-    """The cluster as one client may see and change it."""
+    """Gives one HTTP request access to the cluster, with the identity and rights of its sender."""
 
     def __init__(self, upstreams: Upstreams, principal: Principal) -> None:
         self._upstreams = upstreams
         self.principal = principal
-        #: The node's directory for sockets.
+        #: The directory that contains the node's Unix sockets.
         self.run_dir = upstreams.run_dir
         self._bypasses_manager = False
         #: Whether the request has changed something, so that repeating it may not be safe.
@@ -63,7 +69,11 @@ class Backend:
         self.has_written = True
 
     async def bypass_leaderless_manager(self) -> None:
-        """Lets the daemon serve this request, as on a worker, if neither it nor the node's manager reaches a leader."""
+        """Routes this request to the node's daemon instead of its manager if the cluster has no leader.
+
+        This lets a manager node without a quorum serve its own containers, images and volumes, as a worker does. The
+        manager is bypassed only if neither it nor the daemon reaches a leader.
+        """
         upstreams = self._upstreams
         if not self.is_manager or (await self.node_info()).session_connected:
             upstreams.is_leaderless = False
@@ -76,16 +86,19 @@ class Backend:
 
     @property
     def is_manager(self) -> bool:
-        """Whether a manager on this node serves the request."""
+        """Whether this request goes to a manager on this node: False on a worker, or if it is bypassed."""
         return self._upstreams.sockets.has_manager and not self._bypasses_manager
 
     def require_leader(self) -> None:
-        """Raises `Unavailable` if this node is a manager that is bypassed because it reaches no leader."""
+        """Raises `NoLeader` if this request bypasses the node's manager because there is no leader."""
         if self._bypasses_manager:
             raise NoLeader
 
     async def explain_no_leader(self) -> NoLeader:
-        """Returns the error with the cause, which only the manager knows."""
+        """Asks this node's manager why the cluster has no leader, and returns an error with that cause.
+
+        If the manager does not answer, the error has no cause.
+        """
         self._bypasses_manager = False
         try:
             info = await self.client.cluster.info()
@@ -94,7 +107,11 @@ class Backend:
         return NoLeader(info.no_leader_reason, info.no_leader_advice)
 
     async def explain_no_manager(self, on_worker: OrchError) -> OrchError:
-        """Returns that this node's manager is starting or locked, or else `on_worker`. The daemon knows the role."""
+        """Returns the error to report when a request needed a manager and found none on this node.
+
+        The daemon is asked for the node's role. On a worker, the result is `on_worker`. On a manager node, the error
+        says why the manager is unavailable, for example that it is starting or locked.
+        """
         try:
             info = await self.node_info()
         except OrchError as error:
@@ -104,7 +121,10 @@ class Backend:
         return Unavailable(MANAGER_UNAVAILABLE, *missing_manager_reason(info))
 
     def require_manager(self, advice: str = "Run this command on a manager") -> None:
-        """Raises `Unavailable` unless this node is a manager, with the sentence that Docker's clients look for."""
+        """Raises `Unavailable` unless a manager on this node serves the request.
+
+        On a worker, the message starts with "This node is not a swarm manager", which Docker's clients look for.
+        """
         self.require_leader()
         if not self.is_manager:
             raise NoManager(
@@ -113,7 +133,12 @@ class Backend:
             )
 
     async def require_all_containers(self, reference: str) -> None:
-        """Raises `Unavailable` if a container that this node has not found may exist nevertheless."""
+        """Checks that a container which was not found really does not exist, before a 404 is sent.
+
+        Raises:
+            Unavailable: this node's list of containers may be incomplete, because there is no leader, or because the
+                node is a worker that has restarted.
+        """
         if self._bypasses_manager:
             self.require_manager()
         if self.is_manager:
@@ -125,16 +150,23 @@ class Backend:
 
     @property
     def client(self) -> Client:
-        """The cluster. On a worker, the daemon serves the calls that concern the node itself."""
+        """An orch client that acts as the request's sender.
+
+        On a manager node, the calls go to the manager. On a worker they go to the daemon, which serves only the calls
+        that concern the node itself.
+        """
         return self._upstreams.sockets.client(self.principal, via_manager=self.is_manager, on_write=self.note_write)
 
     @property
     def local_daemon(self) -> Daemon:
-        """This node's daemon."""
+        """A client for this node's daemon that acts as the request's sender."""
         return self._upstreams.sockets.daemon(self.principal)
 
     async def report_denial(self, method: str, path: str, denial: Denial) -> None:
-        """Records a request that the gateway denied: in the audit log, or failing that in the node's log."""
+        """Records in the audit log that the gateway has denied a request.
+
+        If that fails, the denial goes to the node's log instead, with a rate limit for each user.
+        """
         name = self.principal.name
         path = path[: defaults.AUDIT_TEXT_CHARACTERS // 2].encode(errors="replace").decode()
         action = describe_request(method, path)
@@ -158,7 +190,10 @@ class Backend:
 
 
 def describe_request(method: str, path: str) -> str:
-    """Says what a request to the Docker API does: "kill container web" for ``POST /containers/web/kill``."""
+    """Describes a Docker API request in words, for the audit log.
+
+    For example, ``POST /containers/web/kill`` becomes "kill container web".
+    """
     collection, *parts = re.sub(r"^/v[0-9.]+(?=/)", "", path).strip("/").split("/")
     noun = collection.removesuffix("s")
     if method == "DELETE":

@@ -1,4 +1,4 @@
-"""Accepts connections, identifies their clients and limits how many each client may hold."""
+"""Accepts the gateway's connections, identifies their clients, and enforces connection limits."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ _CHECK_TIMEOUT_S: Final = 3.0
 
 @dataclass(slots=True)
 class HttpConnection:
-    """An open connection of an identified client."""
+    """An open connection to the Docker API, with the identity of its client."""
 
     listener: GatewayListener
     principal: Principal
-    #: The connection counts against the limits until this socket is closed. For TLS, it is the encrypted one.
+    #: The client's socket; for TLS, the encrypted side. The connection counts against the limits until it is closed.
     socket: socket.socket
-    #: Why all requests are refused, or an empty string.
+    #: The reason to refuse every request on this connection, or "" if requests are served.
     refusal: str = ""
     #: The monotonic time at which the connection is closed unless a request has arrived.
     deadline: float = field(default_factory=lambda: time.monotonic() + _READ_TIMEOUT_S)
@@ -54,16 +54,20 @@ class HttpConnection:
             self.transport.abort()
 
     def begin_request(self) -> None:
-        """Suspends the timeout, because a response may be an endless stream."""
+        """Suspends the connection's idle timeout during a request, whose response may stream forever."""
         self.deadline = math.inf
 
     def end_request(self) -> None:
-        """Starts the timeout for the next request."""
+        """Restarts the idle timeout after a request: the next request must arrive before it expires."""
         self.deadline = time.monotonic() + defaults.GATEWAY_KEEPALIVE_MS / 1000
 
 
 class ConnectionTable:
-    """The gateway's listeners and connections."""
+    """Owns the gateway's listening sockets and open connections, and enforces timeouts and limits.
+
+    Connections to the Docker API are authenticated and handed to the HTTP server. Connections to the web UI are passed
+    on to `WebUiServer`.
+    """
 
     def __init__(
         self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts, sockets: LocalSockets, web_ui: WebUiServer
@@ -71,7 +75,7 @@ class ConnectionTable:
         self._web_ui = web_ui
         self._sockets = sockets
         self._tls = tls
-        #: The addresses of the clients whose handshake is in progress.
+        #: The client's IP address for each TLS handshake that is in progress.
         self._handshakes: list[str] = []
         self._warnings = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, burst=5)
         self._new_protocol = new_protocol
@@ -80,7 +84,7 @@ class ConnectionTable:
         self._counts: Counter[str] = Counter()
         self._tasks: dict[asyncio.Task[None], GatewayListener] = {}
         self._last_used = time.monotonic()
-        #: Set from when a connection is accepted until a `sweep` finds none.
+        #: Set when a connection is accepted, and cleared when `sweep` finds that no connections are left.
         self.in_use = asyncio.Event()
 
     def __getitem__(self, protocol: asyncio.BaseProtocol) -> HttpConnection:
@@ -101,19 +105,23 @@ class ConnectionTable:
                 task.cancel()
 
     def stop_accepting(self) -> None:
-        """Leaves all further connections to the next gateway process."""
+        """Closes this process's copies of all listeners, so new connections wait for the next gateway."""
         for listener in list(self._listeners):
             self.remove(listener)
 
     def has_pending_input(self, channel: socket.socket) -> bool:
-        """Returns whether a client is waiting to be accepted, or a listener to be received from `channel`."""
+        """Returns whether a client waits to be accepted, or orchd has sent something on `channel`."""
         poller = select.poll()
         for each in (channel, *self._listeners.values()):
             poller.register(each, select.POLLIN)
         return bool(poller.poll(0))
 
     def sweep(self) -> float:
-        """Closes overdue connections and forgets closed ones. Returns for how many seconds there has been none."""
+        """Closes connections that have timed out or lost their listener, and forgets closed connections.
+
+        Returns:
+            How many seconds the gateway has been without any connection.
+        """
         now = time.monotonic()
         if self._connections or self._tasks:
             self._last_used = now
@@ -163,7 +171,8 @@ class ConnectionTable:
                 plain, http_end = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
                 with plain:
                     await self._start_http(connection, http_end)
-                    # Without a transport, the connection was refused, and `sweep` will not close it.
+                    # A connection that was refused with 429 has no transport, so `sweep` will not close it and the
+                    # relay needs its own timeout.
                     limit_s = None if connection.transport else _READ_TIMEOUT_S
                     async with asyncio.timeout(limit_s):
                         await stream.relay(plain)
@@ -173,7 +182,7 @@ class ConnectionTable:
     ) -> tuple[HttpConnection, TlsStream] | None:
         host, port = client.getpeername()[:2]
         limit = defaults.GATEWAY_HANDSHAKES
-        # One host gets only a share, so that it cannot keep the others from connecting.
+        # A single host may use only an eighth of the handshake slots, so that it cannot lock out other hosts.
         if len(self._handshakes) >= limit or self._handshakes.count(host) >= limit // 8:
             return None
         client.settimeout(0)
@@ -194,7 +203,7 @@ class ConnectionTable:
         return HttpConnection(listener, principal, client, refusal), stream
 
     async def _start_http(self, connection: HttpConnection, plain: socket.socket) -> None:
-        """Hands a socket to the HTTP server, or answers 429 and closes it."""
+        """Hands a socket to the HTTP server, or answers 429 and closes it if a connection limit is hit."""
         if not self._has_room(connection.listener, connection.principal):
             self.sweep()  # Closed connections count until they are swept.
         if not self._has_room(connection.listener, connection.principal):
@@ -208,11 +217,14 @@ class ConnectionTable:
         connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, plain)
 
     async def close_revoked(self) -> None:
-        """Disconnects the users whose certificates the manager no longer confirms, until cancelled."""
+        """Periodically disconnects users whose certificates have been revoked. Runs until cancelled.
+
+        A user is also disconnected if the manager cannot be asked about the certificate.
+        """
         while True:
             await self.in_use.wait()
             await asyncio.sleep(until_tick_s(defaults.REVOCATION_CHECK_MS / 1000))
-            # A refused connection serves nothing, so it may stay open to say why.
+            # A connection that is already refused serves no requests, so it may stay open to tell the client why.
             users = {each.principal for each in self._connections.values() if not each.refusal}
             await asyncio.gather(*(self._close_if_revoked(user) for user in users if user.serial))
 
@@ -222,11 +234,14 @@ class ConnectionTable:
                 return
         for connection in self._connections.values():
             if connection.principal == user:
-                connection.refusal = "the certificate is no longer valid"  # for requests that have already arrived
+                # The refusal covers requests that have already arrived.
+                connection.refusal = "the certificate is no longer valid"
                 connection.abort()
 
     async def _revocation_reason(self, user: Principal) -> str:
-        """Returns why this node's manager refuses a user's certificate, or an empty string. It needs no quorum.
+        """Returns why this node's manager rejects a user's certificate, or "" if it accepts it.
+
+        The check is a stale read, so it works without a quorum.
 
         Raises:
             OrchError: the manager does not answer.
@@ -244,7 +259,8 @@ class ConnectionTable:
             log.warning(event, **fields)
 
     def _has_room(self, listener: GatewayListener, principal: Principal) -> bool:
-        # Tasks and remote users leave as many connections free as they hold, and never lock out local administrators.
+        # A task or remote user must leave as many connections free as it already has open, so that no single client can
+        # take them all. Local administrators are exempt from the total limit, so they are never locked out.
         open_count = self._counts[share_of(principal.name)]
         is_full = listener.kind != "local" and len(self._connections) + open_count >= defaults.GATEWAY_CONNECTIONS
         return not is_full and open_count < defaults.GATEWAY_CLIENT_CONNECTIONS

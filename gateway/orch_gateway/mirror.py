@@ -1,7 +1,7 @@
-"""A copy of the objects that clients poll, which is brought up to date on demand.
+"""A cache of the services, tasks, networks and nodes that Docker clients poll, refreshed on demand.
 
 Each refresh is a linearizable read with the client's rights, and transfers only what has changed
-(docs/decisions/0039-docker-services.md).
+(docs/decisions/0039-docker-services.md). `docker.polling` decides when a refresh is needed.
 """
 
 from __future__ import annotations
@@ -24,32 +24,36 @@ from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 
 _Rendered = TypeVar("_Rendered", Service, Task)
 _EQUAL_VERSIONS: Final = 8
-#: A client that asks for the tasks of more services than this, as Traefik does, will ask for all.
+#: Once a client has asked for the tasks of more services than this, as Traefik does, all tasks are mirrored.
 _FOLLOWED_SERVICES: Final = 32
 
 
 @dataclass(frozen=True)
 class MirroredState:
-    """The objects that one client may see, by ID and oldest first. They are shared, so do not edit them."""
+    """A snapshot of the cluster objects that one client may see, with caches of their rendered JSON.
+
+    The objects are keyed by ID, oldest first. They are shared between requests, so do not modify them.
+    """
 
     revision: str = ""
     services: Mapping[str, Service] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
-    #: The IDs of the services whose tasks were asked for, and so are in `tasks`. None stands for all.
+    #: The IDs of the services whose tasks are in `tasks`, because the client asked for them. None means all services.
     followed: frozenset[str] | None = frozenset()
     networks: Mapping[str, Network] = field(default_factory=dict)
     nodes: Mapping[str, Node] = field(default_factory=dict)
     cluster: Cluster = field(default_factory=Cluster)
-    #: The JSON of services and tasks, by ID.
+    #: A cache of the JSON of services and tasks, by ID.
     rendered: dict[str, str] = field(default_factory=dict)
-    #: The recent versions at which each service was seen with its current spec.
+    #: For each service ID, the recent version indexes at which the service had its current spec. An update may name any
+    #: of them.
     equal_versions: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
-    #: Whole responses, by path and query.
+    #: A cache of whole response bodies, by path and query.
     responses: dict[str, bytes] = field(default_factory=dict)
 
     @cached_property
     def tasks_by_service(self) -> dict[str, list[Task]]:
-        """The tasks of each service. Standalone containers are not among them."""
+        """The mirrored tasks, grouped by service ID. Standalone containers are not included."""
         grouped: dict[str, list[Task]] = {service_id: [] for service_id in self.services}
         for task in self.tasks.values():
             if task.service_id in grouped:
@@ -62,31 +66,39 @@ class MirroredState:
         return down_nodes(self.nodes.values())
 
     def json_of(self, item: _Rendered, convert: Callable[[_Rendered, Mapping[str, Network]], Json]) -> str:
-        """Returns the JSON of an object. It is converted once for each version."""
+        """Returns the JSON of a service or task, calling `convert` only once for each version of the object."""
         if item.id not in self.rendered:
             self.rendered[item.id] = json.dumps(convert(item, self.networks), separators=(",", ":"))
         return self.rendered[item.id]
 
 
 class Mirror:
-    """Keeps the `MirroredState` of one client. Concurrent requests share a refresh."""
+    """Holds one client's `MirroredState`, and refreshes it from the manager when it is too old.
+
+    Concurrent requests share one refresh.
+    """
 
     def __init__(self) -> None:
         self._state = MirroredState()
         self._lock = asyncio.Lock()
-        #: When the last successful refresh began.
+        #: The monotonic time at which the last successful refresh began.
         self._confirmed_s = -1.0
         self._failure: OrchError | None = None
 
     def response(self, url: str, since_s: float) -> bytes | None:
-        """Returns an earlier response, if the state needs no refresh for `since_s`."""
+        """Returns the cached response for a URL, or None if there is none or it may be stale.
+
+        It may be stale if the last refresh began before the monotonic time `since_s`.
+        """
         return self._state.responses.get(url) if self._confirmed_s >= since_s else None
 
     async def state(self, backend: Backend, since_s: float) -> MirroredState:
-        """Returns a state that contains every write that had completed at the monotonic time `since_s`.
+        """Returns the mirrored state, refreshed if necessary to include all writes completed by `since_s`.
+
+        `since_s` is a monotonic time.
 
         Raises:
-            OrchError: This node is not a manager, or could not confirm the state with a quorum.
+            OrchError: this node is not a manager, or could not confirm the state with a quorum.
         """
         if self._confirmed_s >= since_s:
             return self._state
@@ -95,7 +107,8 @@ class Mirror:
         async with self._lock:
             if self._confirmed_s < since_s:
                 if self._failure and self._failure is not earlier_failure:
-                    raise self._failure  # otherwise each waiting request would time out in turn
+                    # Share the error of the refresh that just failed, or each waiting request would time out in turn.
+                    raise self._failure
                 started_s = time.monotonic()
                 try:
                     self._state = await _refreshed(backend, self._state)
@@ -106,7 +119,10 @@ class Mirror:
         return self._state
 
     async def with_tasks(self, backend: Backend, service_ids: Collection[str]) -> MirroredState:
-        """Returns the latest state, which from now on has the tasks of these services."""
+        """Loads the tasks of these services into the mirror, and returns the state that includes them.
+
+        Later refreshes keep those tasks up to date.
+        """
         if self._state.followed is None or self._state.followed.issuperset(service_ids):
             return self._state
         async with self._lock:
@@ -131,7 +147,8 @@ async def _tasks(
 
 
 async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
-    # The later lists may be newer than this revision. The next refresh then repeats their changes.
+    # The lists that are read after the services may be newer than `revision`. The next refresh then receives those
+    # changes again, which is harmless.
     client = backend.client
     services, revision = await client.services.refresh(old.services, old.revision)
     if revision == old.revision:
@@ -156,7 +173,8 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
 
 def _was_edited(old: Service, new: Service) -> bool:
     if pod_revision(old) != pod_revision(new):
-        # `docker stack deploy` reads all services first. Its update of one member of a pod also writes the others.
+        # Ignore changes that come from updating another member of the pod. `docker stack deploy` reads all services
+        # first, and its update of one member also writes the other members.
         return not effects.changes(old.spec, new.spec).keys() <= {"task.pod_revision", "update", "rollback"}
     return (old.spec, old.spec_version) != (new.spec, new.spec_version)
 

@@ -1,4 +1,4 @@
-"""The HTTP server. It serves the listeners that orchd sends, until it is idle or orchd is gone."""
+"""The gateway's main loop: serves the sockets that orchd passes in, until it is idle or orchd exits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ _SHUTDOWN_GRACE_S: Final = 0.5
 
 
 class GatewayServer:
-    """Connects the listeners, the HTTP application and the node's daemon and manager."""
+    """The gateway's server, which wires together the listeners, the Docker API and the web UI.
+
+    It also owns the channels to the node's daemon and manager.
+    """
 
     def __init__(
         self, run_dir: Path, tls_names: Sequence[str], web_ui_url: str = "", web_ui_files: Sequence[Path] = ()
@@ -51,7 +54,10 @@ class GatewayServer:
         self._connections: ConnectionTable
 
     async def run(self, channel: socket.socket, idle_s: float) -> None:
-        """Serves until there has been no connection for `idle_s` seconds, `channel` closes, or a signal arrives."""
+        """Serves the listening sockets that orchd sends over `channel`.
+
+        Returns when there has been no connection for `idle_s` seconds, when `channel` closes, or on SIGTERM or SIGINT.
+        """
         async with self._web_ui.running():
             await self._run(channel, idle_s)
 
@@ -114,7 +120,10 @@ class GatewayServer:
     async def _handle(
         self, mirrors: Mirrors, route: Callable[[Any], Awaitable[web.StreamResponse]], request: web.BaseRequest
     ) -> web.StreamResponse:
-        """Answers repeated polls before routing, which is a large part of their cost."""
+        """Answers a repeated poll from the response cache, and passes any other request to aiohttp's router.
+
+        The cache is checked first because routing is a large part of the cost of a poll.
+        """
         connection = self._connections[request.protocol]
         response = None if connection.refusal else mirrors.repeat(request, connection.principal)
         if response is None:

@@ -1,7 +1,7 @@
-"""A TLS connection that can be half-closed.
+"""A server-side TLS connection that supports half-closing, which asyncio's TLS transport does not.
 
-``docker exec -i`` ends its input with a close_notify alert and then waits for output. The TLS transport of asyncio
-closes both directions at that point, so the gateway decrypts into a socket pair instead.
+``docker exec -i`` ends its input with a close_notify alert and then waits for output. asyncio would close both
+directions at that point, so the gateway decrypts the connection into a socket pair instead.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _CHUNK_BYTES: Final = 64 * 1024
 
 
 class TlsStream:
-    """The server side of a TLS connection. The caller closes the sockets, which must be non-blocking."""
+    """Terminates TLS on a client's socket, and relays the plaintext to another socket.
+
+    Both sockets must be non-blocking, and the caller closes them.
+    """
 
     def __init__(self, client: socket.socket, context: ssl.SSLContext) -> None:
         self._loop = asyncio.get_running_loop()
@@ -28,7 +31,7 @@ class TlsStream:
         self._sending = asyncio.Lock()
 
     async def handshake(self) -> dict[str, Any]:
-        """Returns the client's verified certificate.
+        """Performs the TLS handshake, and returns the client's verified certificate.
 
         Raises:
             OSError: the handshake failed.
@@ -41,10 +44,10 @@ class TlsStream:
         return self._tls.getpeercert() or {}
 
     async def relay(self, plain: socket.socket) -> None:
-        """Copies data in both directions until the peer of `plain` closes it.
+        """Relays data between the TLS client and the plaintext socket `plain`, until the other end closes `plain`.
 
         Raises:
-            OSError: the client is gone.
+            OSError: the client has disconnected.
         """
         decrypting = asyncio.create_task(self._decrypt_to(plain))
         try:

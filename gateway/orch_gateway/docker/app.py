@@ -1,4 +1,7 @@
-"""Assembles the Docker Engine API: routes, versions, roles and errors."""
+"""Assembles the Docker Engine API from the routes of all modules.
+
+It also does what every request needs: version negotiation, the role check, and turning errors into responses.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ from orch_gateway.docker.swarm.logged_tasks import LOGGED_TASKS, LoggedTasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
 from orch_support import loggers
 
-#: The endpoints for the objects of this node, most of which need no quorum.
+#: The endpoints for this node's containers, images and volumes, most of which work without a quorum.
 _NODE_ROUTES: Final = (
     *CONTAINER_ROUTES,
     *builds.ROUTES,
@@ -45,7 +48,7 @@ _NODE_ROUTES: Final = (
     *volumes.ROUTES,
     *disk_usage.ROUTES,
 )
-#: The first route that matches wins.
+#: All endpoints of the Docker API. The first route that matches a request serves it.
 ROUTES: Final[tuple[ApiRoute, ...]] = (
     *networks.ROUTES,
     *secrets_configs.ROUTES,
@@ -65,14 +68,15 @@ Authenticate = Callable[[web.Request], Backend]
 
 
 def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
-    """Adds all endpoints to an application, with and without a version prefix."""
+    """Adds all Docker API endpoints to an aiohttp application, with and without a version prefix."""
     app[MIRRORS] = Mirrors()
     app[BUILDX_CLIENTS] = BuildxClients()
     app[LOGGED_TASKS] = LoggedTasks()
     app[stack_deploys.DEPLOYS] = WeakKeyDictionary()
     allow_tcp_upgrades()
     for route in ROUTES:
-        # aiohttp looks up literal prefixes in an index, but tries patterns one by one.
+        # The current version also gets a literal prefix, which is faster: aiohttp looks up literal prefixes in an
+        # index, but tries patterns one by one.
         for prefix in ("", f"/v{API_VERSION}", r"/v{version:[0-9]{1,3}\.[0-9]{1,3}}"):
             app.router.add_route(route.method, prefix + route.path, partial(_serve, route, authenticate))
     app.router.add_route("*", "/{path:.*}", _not_found)
@@ -98,13 +102,14 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
     finally:
         if route.method not in {"GET", "HEAD"}:
             http.app[MIRRORS].note_write()
-    if isinstance(failure, Unavailable) and backend.has_written:  # 503 invites a retry
+    # Clients retry after a 503, which is unsafe once the request has changed something.
+    if isinstance(failure, Unavailable) and backend.has_written:
         advice = "the outcome is unknown, because part of the request was carried out: check the state before retrying"
         failure = OutcomeUnknown(failure.what, failure.why, advice)
     if isinstance(failure, PermissionDenied) and not failure.is_audited:
         await backend.report_denial(http.method, http.path, failure.denial or Denial.NOT_PERMITTED)
     if http.writer.output_size:
-        raise failure  # The response has begun, so aiohttp closes the connection.
+        raise failure  # The response has already started, so let aiohttp close the connection.
     return error_response(failure)
 
 
@@ -134,6 +139,6 @@ async def _not_found(_http: web.Request) -> web.Response:
 
 async def _add_headers(_http: web.Request, response: web.StreamResponse) -> None:
     if response.content_type == "application/json":
-        # With a charset, docker 28 prints errors as raw JSON.
+        # Drop the charset parameter, because it makes docker 28 print errors as raw JSON.
         response.headers["Content-Type"] = "application/json"
     response.headers.update(API_HEADERS)

@@ -1,4 +1,4 @@
-"""Reads request bodies into memory, within limits on their size, duration and number."""
+"""Reads request bodies into memory, with a size limit, a timeout and a concurrency limit per client."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ _readers: Final[WeakValueDictionary[str, asyncio.Semaphore]] = WeakValueDictiona
 
 
 async def read_body(http: web.Request, client: str) -> bytes:
-    """Returns the body of a request from the named client.
+    """Reads and returns the whole body of a request.
+
+    `client` is the sender's name, which is used to limit how many bodies one client may upload at a time.
 
     Raises:
-        ApiError: The body is too large, too slow or badly framed.
+        ApiError: the body is too large (413), arrives too slowly (408) or is malformed (400).
     """
     too_large = ApiError(413, f"the request body exceeds the limit of {defaults.GATEWAY_BODY_BYTES} bytes")
     if (http.content_length or 0) > defaults.GATEWAY_BODY_BYTES:

@@ -22,7 +22,7 @@ _STATUS: Final[dict[type[orch.OrchError], int]] = {
 
 
 class ApiError(orch.OrchError):
-    """An error whose HTTP status differs from the usual one for its cause."""
+    """An error with an explicit HTTP status, for when the usual mapping of orch's errors does not fit."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -30,9 +30,9 @@ class ApiError(orch.OrchError):
 
 
 def error_response(error: orch.OrchError) -> web.Response:
-    """Returns the response for an error."""
+    """Converts an error into Docker's JSON error response, with the matching HTTP status."""
     usual = next((status for cls, status in _STATUS.items() if isinstance(error, cls)), 500)
-    # Clients retry when the message ends with these words.
+    # Docker's clients retry an update when the message ends with these words.
     suffix = ": update out of sequence" if isinstance(error, orch.OutOfDate) else ""
     status = error.status if isinstance(error, ApiError) else usual
     return web.json_response({"message": f"{error}{suffix}"}, status=status)

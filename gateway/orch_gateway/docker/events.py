@@ -29,7 +29,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_IMAGE, OBJECT_KIND_TASK, OBJECT_KIN
 #: Filters that select an object by the start of its name or ID.
 _OBJECT_FILTERS: Final = ("config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume")
 _FILTERS: Final = filter_keys("type", "event", "scope", "label", "image", *_OBJECT_FILTERS)
-#: A cluster's event has the time of its proposal, so it can appear this much later.
+#: How late a cluster event may appear. Its timestamp is from when the change was proposed, not committed.
 _LATE_NS: Final = 5 * 10**9
 _RECONNECT_S: Final = 1.0
 _REPORT_WAIT_S: Final = 1.0
@@ -41,7 +41,10 @@ class _Source(Protocol):
 
 
 async def events(request: ApiRequest) -> web.StreamResponse:
-    """Streams the events from ``since`` to ``until``. Without either, the stream starts now."""
+    """Serves ``docker events``: streams the events from ``since`` to ``until`` that match the filters.
+
+    If neither time is given, the stream starts now.
+    """
     filters = request.filters(_FILTERS)
     since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
     if until_ns and since_ns > until_ns:
@@ -66,19 +69,23 @@ async def events(request: ApiRequest) -> web.StreamResponse:
 
 
 async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenerator[ObjectEvent]:
-    """Yields the past events of both sources in order, and then new ones until `until_ns`, unless that is 0."""
+    """Yields the events of this node's daemon and of the cluster as one stream.
+
+    Past events come first, sorted by time. New events follow until `until_ns`, or forever if that is 0.
+    """
     now_ns = time.time_ns()
     local_source: _Source = backend.local_daemon.container_events
     cluster_source: _Source = partial(_cluster_events, backend)
     local = [event async for event in local_source(since_unix_ns=since_ns, follow=False)]
     stored = [event async for event in cluster_source(since_unix_ns=since_ns, follow=False)]
-    # The manager has the starts and ends of this node's containers too, from before the daemon's memory begins.
+    # The manager also stores the starts and exits of this node's containers, and reaches further back than the daemon's
+    # memory. Drop the duplicates.
     remembered = {(event.id, event.action) for event in local}
     past = local + [event for event in stored if (event.id, event.action) not in remembered]
     for event in sorted(past, key=lambda event: event.time_unix_ns):
         if since_ns <= event.time_unix_ns < now_ns:
             yield event
-    # Following starts a little in the past, to catch late events. It must not repeat those that were on time.
+    # Following starts slightly in the past to catch late events, so remember the events that were already sent.
     shown = {_identity(event) for event in past if now_ns - _LATE_NS <= event.time_unix_ns < now_ns}
     queue: asyncio.Queue[ObjectEvent | OrchError] = asyncio.Queue(1)
     start_ns = max(since_ns, now_ns - _LATE_NS)
@@ -107,7 +114,11 @@ def _identity(event: ObjectEvent) -> tuple[int, str, str]:
 async def _follow(
     source: _Source, backend: Backend, since_ns: int, queue: asyncio.Queue[ObjectEvent | OrchError]
 ) -> None:
-    """Follows a source across restarts of the manager and changes of the node's role."""
+    """Copies new events from a source into `queue`, and reconnects whenever the source's stream ends.
+
+    That happens when the manager restarts or the node's role changes. An error is put into the queue, and ends the
+    copying.
+    """
     try:
         while True:
             async with aclosing(source(since_unix_ns=since_ns, follow=True)) as stream:
@@ -130,7 +141,10 @@ async def _cluster_events(backend: Backend, *, since_unix_ns: int, follow: bool)
 
 
 async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
-    """Gives the manager a moment to learn of a container's event, because clients inspect the container next."""
+    """Delays a container's ``start`` or ``die`` event briefly, until the manager knows the new state.
+
+    Clients inspect the container right after such an event, and must not see its old state.
+    """
     age_s = max(time.time_ns() - event.time_unix_ns, 0) / 1e9
     remaining_s = _REPORT_WAIT_S - age_s
     if event.action not in {"start", "die"} or remaining_s <= 0:

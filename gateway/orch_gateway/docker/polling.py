@@ -1,4 +1,7 @@
-"""Serves the endpoints that clients poll from a `Mirror`, and decides how current it has to be."""
+"""Serves frequently polled Docker endpoints from a cache of the cluster's state, called a `Mirror`.
+
+This module decides how fresh the cache must be for each request, and also caches the rendered responses.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ from orch_model.name_resolution import Names, best_matches
 from orch_proto import defaults
 
 T = TypeVar("T")
-#: How many clients have a mirror, and how many responses of which size each one keeps.
+#: Cache limits: the number of clients with a mirror, the responses cached for each, and the size of one response.
 _MIRRORS: Final = 16
 _RESPONSES: Final = 128
 _RESPONSE_BYTES: Final = 32 * 1024
 
 
 class Mirrors:
-    """The mirrors of the most recent clients."""
+    """An LRU cache of `Mirror` objects, one for each recent client, with the rules for their freshness."""
 
     def __init__(self) -> None:
         self._mirror_of = lru_cache(_MIRRORS)(lambda _principal: Mirror())
@@ -34,13 +37,14 @@ class Mirrors:
         self._written_s = 0.0
 
     def note_write(self) -> None:
-        """Makes all later reads ask the manager first."""
+        """Records a write through this gateway, so that later reads refresh their mirror from the manager."""
         self._written_s = time.monotonic()
 
     def _since_s(self, http: web.BaseRequest) -> float:
-        """Returns the time before which a read must see every write.
+        """Returns the oldest monotonic time at which a mirror may have been refreshed to serve this request.
 
-        That covers writes through this gateway, before the connection's first read, or older than `DOCKER_POLL_AGE_MS`.
+        The request must see every write that went through this gateway, that preceded its connection's first read, or
+        that is older than `DOCKER_POLL_AGE_MS`.
         """
         now_s = time.monotonic()
         transport = http.transport
@@ -48,22 +52,25 @@ class Mirrors:
         return max(first_read_s, self._written_s, now_s - defaults.DOCKER_POLL_AGE_MS / 1000)
 
     async def state(self, request: ApiRequest) -> MirroredState:
-        """Returns the state for a read."""
+        """Returns the cluster's state as the request's client may see it, refreshed first if it is too old."""
         return await self._mirror_of(request.backend.principal).state(request.backend, self._since_s(request.http))
 
     def repeat(self, http: web.BaseRequest, principal: Principal) -> web.Response | None:
-        """Returns the response that the same client has already been given for a URL, if it is still current."""
+        """Returns the cached response to an earlier identical GET by this client, or None if none is fresh."""
         if http.method != "GET" or http.body_exists or http.transport not in self._first_read_s:
             return None
         body = self._mirror_of(principal).response(http.raw_path, self._since_s(http))
         return None if body is None else web.Response(body=body, headers=API_HEADERS, content_type="application/json")
 
     async def with_tasks(self, backend: Backend, service_ids: Collection[str]) -> MirroredState:
-        """Works like `Mirror.with_tasks`. Call `state` first."""
+        """Returns the client's mirrored state with these services' tasks loaded. Call `state` first.
+
+        See `Mirror.with_tasks`.
+        """
         return await self._mirror_of(backend.principal).with_tasks(backend, service_ids)
 
     async def latest(self, backend: Backend) -> MirroredState:
-        """Returns a state that has every completed write."""
+        """Refreshes the client's mirror, and returns a state that includes every completed write."""
         return await self._mirror_of(backend.principal).state(backend, time.monotonic())
 
 
@@ -71,9 +78,10 @@ MIRRORS: Final = web.AppKey("mirrors", Mirrors)
 
 
 def polled(render: Callable[[ApiRequest, MirroredState], str | Awaitable[str]]) -> Handler:
-    """Returns the handler for a function whose JSON depends only on the request's URL and the state.
+    """Wraps a function that renders JSON from the mirrored state as a handler that caches its responses.
 
-    Its route does not need `managers_only`, because every refresh checks that.
+    The JSON must depend only on the request's URL and the state. The route does not need `managers_only`, because every
+    refresh of the mirror checks for a manager.
     """
 
     async def handle(request: ApiRequest) -> web.Response:
@@ -92,11 +100,11 @@ def polled(render: Callable[[ApiRequest, MirroredState], str | Awaitable[str]]) 
 
 
 def find(kind: str, items: Mapping[str, T], reference: str, name_of: Callable[[T], str]) -> T:
-    """Returns an object by ID, full name or ID prefix.
+    """Returns the object in `items`, which is keyed by ID, that has this ID, full name or ID prefix.
 
     Raises:
-        NotFound: Nothing matches. The message is Docker's, which some clients compare.
-        InvalidArgument: Several objects match.
+        NotFound: nothing matches. The message is Docker's, which some clients compare.
+        InvalidArgument: several objects match.
     """
     if reference in items:
         return items[reference]

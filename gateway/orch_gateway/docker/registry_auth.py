@@ -1,4 +1,4 @@
-"""The headers ``X-Registry-Auth`` and ``X-Registry-Config``, which carry a client's registry credentials."""
+"""Reads a client's registry credentials from the headers ``X-Registry-Auth`` and ``X-Registry-Config``."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from orch_proto.node_pb2 import RegistryLogin
 
 
 def parse_login(auth: Document, registry: str) -> RegistryLogin | None:
-    """Returns the credentials in Docker's ``AuthConfig``, or None if it has none.
+    """Returns the credentials in Docker's ``AuthConfig`` JSON, or None if it contains none.
 
     Raises:
-        InvalidDocumentError: It has only a bearer token, which orch cannot use.
+        InvalidDocumentError: it contains only a bearer token, which orch cannot use.
     """
     username, password, token = auth.text("username"), auth.text("password"), auth.text("identitytoken")
     if token or (username and password):
@@ -26,25 +26,32 @@ def parse_login(auth: Document, registry: str) -> RegistryLogin | None:
 
 
 def registry_at(address: str) -> str:
-    """Returns the registry of a server address, such as ``https://index.docker.io/v1/``."""
+    """Returns the registry's name for a login's server address, such as ``https://index.docker.io/v1/``."""
     host = address.rpartition("://")[2].partition("/")[0] or DEFAULT_REGISTRY
-    # `registry_of` takes a bare word for a user of Docker Hub, which must not get this password.
+    # `registry_of` would treat a host without a dot as a Docker Hub user name, and Docker Hub must not get this
+    # password.
     return registry_of(f"{host}/") if "." in host else host
 
 
 def header_login(request: ApiRequest, image: str) -> RegistryLogin | None:
-    """Returns the request's credentials, if any. As in Docker, they apply to the image's registry."""
+    """Returns the credentials in the ``X-Registry-Auth`` header, or None if there are none.
+
+    As in Docker, they apply to the registry of `image`.
+    """
     return parse_login(_header(request, "X-Registry-Auth"), registry_of(image))
 
 
 def build_logins(request: ApiRequest) -> list[RegistryLogin]:
-    """Returns the credentials that a build request has for its base images."""
+    """Returns the credentials for base images from a build request's ``X-Registry-Config`` header."""
     config = _header(request, "X-Registry-Config")
     return [login for address in config.raw if (login := parse_login(config.child(address), registry_at(address)))]
 
 
 def _header(request: ApiRequest, name: str) -> Document:
-    """Decodes a header. As in Docker, a malformed one is empty: some clients send a dummy word."""
+    """Decodes a header that contains base64-encoded JSON.
+
+    As in Docker, a malformed header counts as an empty object, because some clients send a placeholder word.
+    """
     try:
         value = json.loads(base64.urlsafe_b64decode(f"{request.http.headers.get(name, '')}=="))  # padding is optional
     except (ValueError, RecursionError):

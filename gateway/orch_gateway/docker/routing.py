@@ -1,4 +1,4 @@
-"""How endpoints are declared, and the request that their handlers receive."""
+"""The types that Docker API handlers are written with: `ApiRoute`, `ApiRequest`, and the role check."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _UNIX_TIME: Final = re.compile(r"(-?)([0-9]{1,12})(?:\.([0-9]{1,20}))?")
 
 @dataclass(frozen=True, slots=True)
 class ApiRequest:
-    """An authenticated request."""
+    """An authenticated Docker API request, with helpers that parse its parameters and body."""
 
     http: web.Request
     backend: Backend
@@ -39,7 +39,7 @@ class ApiRequest:
         return self.http.query.get(name, "")
 
     def flag(self, name: str, *, default: bool = False) -> bool:
-        """Returns a Boolean query parameter. As in Docker, every unknown value is true."""
+        """Returns a Boolean query parameter. As in Docker, any unrecognised value counts as true."""
         return self.http.query.get(name, str(default)).strip().lower() not in {"", "0", "no", "false", "none"}
 
     def integer(self, name: str, default: int | None = None) -> int:
@@ -56,7 +56,10 @@ class ApiRequest:
         return int(text)
 
     def time_ns(self, name: str) -> int:
-        """Reads a parameter ``SECONDS[.FRACTION]``. Returns 0 if it is absent or negative, as Go's zero time is."""
+        """Returns a query parameter of the form ``SECONDS[.FRACTION]`` as a Unix time in nanoseconds.
+
+        Returns 0 if the parameter is absent or negative. Go's zero time is negative.
+        """
         match = _UNIX_TIME.fullmatch(self.text(name) or "0")
         if match is None:
             raise InvalidArgument(f"invalid {name} {self.text(name)!r}", "it is not a Unix time in seconds")
@@ -67,7 +70,7 @@ class ApiRequest:
         return min(int(seconds) * 10**9 + nanoseconds, 2**63 - 1)
 
     def filters(self, known: FilterKeys, *other_keys: str) -> Filters:
-        """Returns the request's filters, which may only have the `known` keys and the `other_keys`."""
+        """Parses the ``filters`` query parameter, and refuses keys that are not in `known` or `other_keys`."""
         return Filters.from_json(self.text("filters"), {**known, **filter_keys(*other_keys)})
 
     async def document(self) -> Document:
@@ -84,7 +87,7 @@ class ApiRequest:
 
 
 def require_role(principal: Principal, role: UserRole, action: str) -> None:
-    """Raises `PermissionDenied` unless a client has the role that an action needs."""
+    """Raises `PermissionDenied` unless a client has at least `role`. `action` goes into the message."""
     if principal.role.includes(role):
         return
     advice = "ask an admin for a certificate with that role"
@@ -99,13 +102,13 @@ Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
 
 @dataclass(frozen=True, slots=True)
 class ApiRoute:
-    """One endpoint."""
+    """One endpoint of the Docker API: its method, path and handler, and who may call it."""
 
     method: str
     #: An aiohttp pattern, without the version prefix.
     path: str
     handler: Handler
-    #: The lowest role that may call it. The manager authorizes every call as well.
+    #: The lowest role that may call the endpoint. The manager authorises every call as well.
     role: UserRole
-    #: Whether other nodes respond with 503.
+    #: Whether the endpoint needs a manager on this node. Other nodes respond with 503.
     managers_only: bool = False

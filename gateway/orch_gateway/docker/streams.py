@@ -1,6 +1,6 @@
-"""Docker's three kinds of streams: framed output, newline-delimited JSON, and hijacked connections.
+"""Sends Docker's three kinds of streaming response: framed output, JSON lines and hijacked connections.
 
-Each function returns when the client disconnects, and cancels the work that produced the stream.
+When the client disconnects, each function cancels the work that produces the stream and returns.
 """
 
 from __future__ import annotations
@@ -28,22 +28,25 @@ _READ_BYTES: Final = 64 * 1024
 
 
 class FrameKind(IntEnum):
-    """The first byte of a frame."""
+    """The stream that a frame of Docker's multiplexed output belongs to. It is the frame's first byte."""
 
     STDOUT = 1
     STDERR = 2
-    #: An error of the daemon, which makes the client fail.
+    #: An error message from the daemon, which makes the client fail.
     ERROR = 3
 
 
 def frame(kind: FrameKind, data: bytes, *, tty: bool = False) -> bytes:
-    """Returns the data as one frame. The output of a terminal has no frames."""
+    """Prefixes data with the 8-byte header of Docker's multiplexed stream.
+
+    Terminal output (`tty`) is not multiplexed, and is returned unchanged. So is empty data.
+    """
     return data if tty or not data else struct.pack(">BxxxI", kind, len(data)) + data
 
 
 def output_type(request: ApiRequest, *, tty: bool) -> str:
     """Returns the content type of a container's output."""
-    if tty or request.version < (1, 42):  # The other type is new in API 1.42.
+    if tty or request.version < (1, 42):  # The multiplexed type was added in API 1.42.
         return "application/vnd.docker.raw-stream"
     return "application/vnd.docker.multiplexed-stream"
 
@@ -56,15 +59,15 @@ async def stream_bytes(
     headers: Mapping[str, str] | None = None,
     encode_error: Callable[[OrchError], bytes] | None = None,
 ) -> web.StreamResponse:
-    """Sends a chunked response.
+    """Streams `chunks` to the client as a chunked HTTP response.
 
     Args:
         request: the request to respond to.
-        chunks: the body. The headers are sent with the first chunk, which may be empty for that purpose.
+        chunks: the body. The headers are sent with the first chunk, so an empty chunk sends only the headers.
         content_type: the type of the body.
-        headers: further headers.
-        encode_error: returns the last chunk for an error after the headers. By default the connection is aborted,
-            so that the client cannot take the body for complete.
+        headers: additional headers.
+        encode_error: encodes an error that occurs after the headers were sent, as the last chunk. Without it, the
+            connection is aborted, so that the client cannot mistake the body for complete.
 
     Raises:
         OrchError: `chunks` failed before its first item.
@@ -91,7 +94,9 @@ async def stream_bytes(
 
 
 async def stream_json(request: ApiRequest, items: AsyncGenerator[Json | None]) -> web.StreamResponse:
-    """Sends one JSON object per line. An item of None only sends the headers. A later error is the last object.
+    """Streams `items` to the client as newline-delimited JSON.
+
+    An item that is None only sends the headers. An error after the first item is sent as the last object.
 
     Raises:
         OrchError: `items` failed before its first item.
@@ -109,12 +114,12 @@ async def stream_json(request: ApiRequest, items: AsyncGenerator[Json | None]) -
 
 
 def json_line(item: Json) -> bytes:
-    """Encodes an object as one line."""
+    """Encodes an object as one line of compact JSON, including the newline."""
     return json.dumps(item, separators=(",", ":")).encode() + b"\n"
 
 
 class HijackedConnection:
-    """A connection that carries a process's input and output instead of HTTP."""
+    """A client's connection that was taken over from HTTP to carry raw input and output, as for exec."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, tty: bool) -> None:
         self._reader = reader
@@ -122,34 +127,43 @@ class HijackedConnection:
         self.tty = tty
 
     async def read(self) -> bytes:
-        """Returns input, or no bytes once the client has closed its half. It may still be reading then."""
+        """Returns the client's next input, or b"" once it has closed its sending side.
+
+        The client may still be reading output after that.
+        """
         return await self._reader.read(_READ_BYTES)
 
     async def write(self, kind: FrameKind, data: bytes) -> None:
-        """Sends output, and waits if the client is slow."""
+        """Sends output to the client as one frame, and waits while the client is slow to read."""
         self._writer.write(frame(kind, data, tty=self.tty))
         await self._writer.drain()
 
 
 class _HijackedResponse(web.StreamResponse):
-    """Keeps aiohttp from writing to a hijacked connection."""
+    """A response that sends nothing, so that aiohttp does not write to a hijacked connection."""
 
     async def prepare(self, _request: web.BaseRequest) -> None:
-        """Sends nothing."""
+        """Does nothing, because `hijack` has already sent the response's headers."""
 
     async def write_eof(self, _data: bytes = b"") -> None:
-        """Sends nothing."""
+        """Does nothing, because `hijack` has already closed the connection."""
 
 
 def allow_tcp_upgrades() -> None:
-    """Selects aiohttp's Python parser. Its C parser discards input that arrives together with ``Upgrade: tcp``."""
+    """Makes aiohttp use its pure-Python HTTP parser in this process.
+
+    Its C parser discards input that arrives together with an ``Upgrade: tcp`` request.
+    """
     web_protocol.HttpRequestParser = http_parser.HttpRequestParserPy  # type: ignore[attr-defined]  # there is no option
 
 
 async def hijack(
     request: ApiRequest, serve: Callable[[HijackedConnection], Coroutine[Any, Any, None]], *, tty: bool
 ) -> web.StreamResponse:
-    """Takes over the connection, runs `serve` and closes it. An `OrchError` is written to standard error."""
+    """Takes a request's connection over from HTTP, runs `serve` on the raw stream, and then closes it.
+
+    If `serve` raises an `OrchError`, the message is sent to the client as standard error output.
+    """
     if request.http.can_read_body:
         await read_body(request.http, request.backend.principal.name)
     transport = _transport(request)
@@ -185,12 +199,15 @@ async def hijack(
         transport.abort()
         raise
     finally:
-        previous.connection_lost(None)  # The server counts the connection until it is told.
+        previous.connection_lost(None)  # aiohttp counts the connection as open until it is told otherwise.
     return _HijackedResponse()
 
 
 async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Ends the output and discards input for a moment. Closing with unread input would reset the connection."""
+    """Closes the sending side of a connection, and discards the client's input for a short time.
+
+    Closing a socket with unread input would reset the connection.
+    """
     with suppress(OSError, TimeoutError):
         async with asyncio.timeout(_LINGER_S):
             if writer.can_write_eof():
@@ -221,7 +238,10 @@ async def _while_connected(transport: asyncio.Transport, work: Coroutine[Any, An
 
 
 def _is_connected(transport: asyncio.Transport) -> bool:
-    """Returns whether the client can still read. Only POLLHUP tells a closed socket from a half-closed one."""
+    """Returns whether the client can still receive data, even if it has closed its sending side.
+
+    Only POLLHUP distinguishes a closed socket from a half-closed one.
+    """
     if transport.is_closing():
         return False
     sock = transport.get_extra_info("socket")

@@ -1,4 +1,4 @@
-"""Endpoints that describe the daemon. They also work without a cluster or a leader."""
+"""The endpoints ``/_ping``, ``/version`` and ``/info``. They work even without a cluster or a leader."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from orch_proto.version import VERSION
 
 
 async def ping(request: ApiRequest) -> web.Response:
-    """Responds to the request with which clients negotiate the API version."""
+    """Answers ``/_ping``, which clients use to negotiate the API version and learn the node's role."""
     state = "active/manager"
     if not request.backend.is_manager:
         node = await request.backend.node_info()
@@ -30,7 +30,7 @@ async def ping(request: ApiRequest) -> web.Response:
 
 
 async def version(_request: ApiRequest) -> web.Response:
-    """Returns the versions of orch and of the API."""
+    """Responds with the versions of orch and of the Docker API, for ``docker version``."""
     details = {
         "ApiVersion": API_VERSION,
         "MinAPIVersion": MIN_API_VERSION,
@@ -46,7 +46,7 @@ async def version(_request: ApiRequest) -> web.Response:
 
 
 async def info(request: ApiRequest) -> web.Response:
-    """Describes the host and its place in the cluster."""
+    """Responds with details of the host and its membership in the cluster, for ``docker info``."""
     note_info(request)
     node = await request.backend.local_daemon.info(with_host=True)
     document = info_document(node)
@@ -57,7 +57,7 @@ async def info(request: ApiRequest) -> web.Response:
             document["Swarm"] |= {"ControlAvailable": True, "Error": str(error)}
     else:
         document["Swarm"] |= missing_manager_fields(node)
-    if warnings := document["Swarm"].get("Warnings"):  # the Docker CLI prints only those at the top level
+    if warnings := document["Swarm"].get("Warnings"):  # the Docker CLI prints only top-level warnings
         document["Warnings"] = [*(document["Warnings"] or ()), *(f"WARNING: {text}" for text in warnings)]
     return web.json_response(document)
 

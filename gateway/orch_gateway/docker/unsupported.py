@@ -1,4 +1,4 @@
-"""Endpoints for features that orch lacks. Each names its substitute."""
+"""Stubs for the Docker endpoints whose features orch lacks. Each refusal names an alternative."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _NO_PLUGINS: Final = "orch has no plugins; the local volume driver can mount NFS
 
 
 async def list_plugins(_request: ApiRequest) -> web.Response:
-    """Returns an empty list."""
+    """Responds with an empty list, because orch has no plugins."""
     return web.json_response([])
 
 
 async def inspect_plugin(request: ApiRequest) -> web.Response:
-    """Responds with 404, which lets ``docker inspect`` try the next kind of object."""
+    """Responds that the plugin does not exist (404), so that ``docker inspect`` tries other object types."""
     raise NotFound(f'plugin "{request.reference}" not found')
 
 

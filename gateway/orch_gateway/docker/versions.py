@@ -25,10 +25,10 @@ def _parse(text: str) -> tuple[int, int]:
 
 @cache
 def negotiate(text: str) -> tuple[int, int]:
-    """Returns the version ``MAJOR.MINOR`` that a client asks for.
+    """Parses the API version ``MAJOR.MINOR`` that a client asks for, and returns it as a tuple.
 
     Raises:
-        InvalidArgument: It is not supported. The messages are Docker's, because clients parse them.
+        InvalidArgument: the version is not supported. The messages are Docker's, because clients parse them.
     """
     version = _parse(text)
     if version > _parse(API_VERSION):

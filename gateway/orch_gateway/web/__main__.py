@@ -45,7 +45,7 @@ async def _serve(listening: socket.socket, options: argparse.Namespace) -> None:
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 asyncio.get_running_loop().add_signal_handler(number, accepting.cancel)
             await asyncio.wait({accepting})
-        # Any local user may take the port now, and open pages would send their tokens there.
+        # Sign out all sessions. Any local user may take over the port now, and open tabs would send their tokens to it.
         with suppress(OrchError, TimeoutError):
             async with asyncio.timeout(_SIGN_OUT_S):
                 for token, status in zip(tokens, await sessions.web_ui.sessions(tokens, stale=True), strict=True):
@@ -54,7 +54,7 @@ async def _serve(listening: socket.socket, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Serves until a signal arrives."""
+    """Serves the web UI on the listening socket in standard input, until a signal stops the process."""
     parser = argparse.ArgumentParser(prog="orch_gateway.web", description=__doc__)
     parser.add_argument("--host", default="")
     parser.add_argument("--sockets", type=Path, nargs="*")

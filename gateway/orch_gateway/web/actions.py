@@ -1,4 +1,8 @@
-"""The actions of the web UI. Each one is previewed with the manager's dry run, and runs only as it was previewed."""
+"""The actions that change the cluster from the web UI, such as scale, deploy and drain.
+
+The call ``preview`` shows the manager's dry run of an action. The call ``act`` then runs the action, but only if
+nothing has changed since that preview.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ from orch_support.text import counted
 
 
 class Changed(FailedPrecondition):
-    """Raised when an object has changed since the preview."""
+    """Raised when an action is refused because its object, plan or risks have changed since the preview."""
 
 
 async def _service(call: Call) -> Target:
@@ -58,7 +62,7 @@ async def _stack_or_new(call: Call) -> Target:
         raise InvalidArgument("cannot deploy the stack", "it has no name", "enter one")
     with suppress(NotFound):
         target = await _stack(call)
-        if target.name == name:  # and not the start of an ID
+        if target.name == name:  # `get` also matches ID prefixes
             return target
     return Target(name, Stack(), specs.StackSpec(name=name))
 
@@ -72,7 +76,7 @@ async def _scale(call: Call, target: Target) -> Proposal:
 
 
 async def _update(verb: Literal["restart", "rollback", "pause", "resume"], call: Call, target: Target) -> Proposal:
-    # A pause blocks exactly what resuming would continue with.
+    # The preview of a pause is the plan for resuming, because pausing holds back exactly those changes.
     plan = await call.client.services.plan(target.name, "resume" if verb == "pause" else verb)
     return Proposal(["service", verb, target.name], plan, partial(getattr(call.client.services, verb), target.item))
 
@@ -88,7 +92,7 @@ async def _promote_canary(call: Call, target: Target, *, force: bool) -> Proposa
     plan = await services.plan(target.name, "promote", force=force)
     if refusal := promotion_refusal(service):
         plan.warnings.append(refusal)
-    # Too few requests, or too few errors, do not fail a rollout. The user must still know of them.
+    # A canary does not fail its rollout if it had too few requests or errors, but the user must still see those errors.
     for route in await call.client.routes.traffic(service.id):
         canary = route.revisions.get(service.spec_version)
         if canary is not None and canary.errors:
@@ -177,7 +181,7 @@ def _on_node(words: str, **change: Any) -> tuple[Any, Any]:
     return _node, partial(_change_node, words, specs.NodeSpec(**change))
 
 
-#: For each action, how its object is read and how it is proposed.
+#: Maps each action's name to two functions: one reads its target object, and the other plans the action.
 _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable[..., Awaitable[Proposal]]]]] = {
     "scale": (_service, _scale),
     "restart": (_service, partial(_update, "restart")),
@@ -204,7 +208,10 @@ _ACTIONS: Final[Mapping[str, tuple[Callable[[Call], Awaitable[Target]], Callable
 
 
 async def _last_change(call: Call, target: Target, seen: str) -> str:
-    """Says who changed an object last."""
+    """Returns a phrase that says who last changed an object, such as "alice deployed release 7".
+
+    `seen` is the object's `Target.state` from when the user last saw it.
+    """
     item = target.item
     if isinstance(item, Stack) and target.release and not target.has_release_of(seen):
         return f"{item.current.author} deployed release {target.release}"
@@ -219,7 +226,7 @@ async def _propose(call: Call, *, seen: str | None = None) -> tuple[Target, Prop
     if (action := _ACTIONS.get(call.text("action"))) is None:
         raise InvalidArgument("invalid request", "the action is not known", "reload the page")
     read, propose = action
-    target = await read(call)  # first, so that a change during the plan is noticed too
+    target = await read(call)  # read before planning, so a change during the plan is noticed too
     if seen is not None and seen != target.state:
         why = f"{await _last_change(call, target, seen)} after this preview"
         raise Changed("nothing was changed", why, "look at the new preview")
@@ -258,7 +265,7 @@ async def _preview(call: Call) -> AsyncGenerator[Json]:
 async def _act(call: Call) -> AsyncGenerator[Json]:
     async def attempt() -> tuple[Proposal, Any]:
         _, proposal = await _propose(call, seen=call.text("seen"))
-        # The user has accepted these very sentences, so a risk that now reads differently needs a new preview.
+        # The user has accepted the exact text of each risk, so a risk whose text has changed needs a new preview.
         if new := [risk for risk in proposal.risks if risk not in call.texts("accepted")]:
             raise Changed("nothing was changed", f"you have not accepted that {new[0]}", "look at the new preview")
         if proposal.digest != call.text("terms"):

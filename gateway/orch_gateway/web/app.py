@@ -42,7 +42,7 @@ _STATUSES: Final = {InvalidArgument: 400, Unauthenticated: 401, ResourceExhauste
 
 
 class WebUiServer:
-    """The HTTP server of the web UI. Its owner accepts the connections."""
+    """The web UI's HTTP server. The caller accepts the connections, and passes each one to `serve`."""
 
     def __init__(self, sessions: Sessions, origins: Origins, certificate: WebUiCertificate | None = None) -> None:
         self._certificate = certificate
@@ -52,7 +52,7 @@ class WebUiServer:
         self._guesses = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)
         #: The connections that are not signed in, oldest first.
         self._anonymous: dict[WebUiConnection, None] = {}
-        #: If it is a set, it collects the tokens of the sessions that begin here.
+        #: If the owner assigns a set here, the token of every session that signs in through this server is added to it.
         self.tokens: set[str] | None = None
         app = web.Application(middlewares=[self._guard], client_max_size=_SIGN_IN_BYTES)
         app.router.add_post("/sign-in", self._sign_in)
@@ -64,7 +64,7 @@ class WebUiServer:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Lets `serve` work until the block ends."""
+        """Runs the HTTP server and the session checks for the duration of the block. Call `serve` inside it."""
         # aiohttp would log a traceback for every malformed request. The calls log their own failures.
         logging.getLogger("aiohttp.server").disabled = True  # noqa: TID251
         await self._runner.setup()
@@ -77,7 +77,11 @@ class WebUiServer:
             await restores.cancel_all()
 
     async def serve(self, client: socket.socket, *, is_tls: bool = False) -> None:
-        """Serves a connection until it closes or the task is cancelled. Raises `OrchError` without a certificate."""
+        """Serves one browser connection until it closes or the asyncio task is cancelled.
+
+        Raises:
+            OrchError: the connection needs TLS, and no certificate is available.
+        """
         assert self._runner.server is not None
         with client, suppress(OSError):
             async with asyncio.timeout(None) as deadline:
@@ -95,7 +99,10 @@ class WebUiServer:
                         connection.transport.abort()
 
     def _make_room(self) -> None:
-        """Drops old connections instead of refusing new ones, so that idle connections cannot lock anyone out."""
+        """Enforces the limit on connections that are not signed in, by closing the busiest host's oldest one.
+
+        Refusing new connections instead would let idle connections lock everyone out.
+        """
         if len(self._anonymous) > defaults.WEB_UI_ANONYMOUS_CONNECTIONS:
             ((busiest, _),) = Counter(each.host for each in self._anonymous).most_common(1)
             oldest = next(each for each in self._anonymous if each.host == busiest)
@@ -131,13 +138,20 @@ class WebUiServer:
         return web.json_response({})
 
     def _count_guess(self, request: web.Request, cost: int) -> None:
-        """Charges an attempt before it is made, so that parallel ones count too. A negative cost returns it."""
+        """Charges a sign-in or sign-out attempt to its address's rate limit, or raises `ResourceExhausted`.
+
+        Call it before the attempt, so that parallel attempts count too. A negative `cost` refunds an attempt.
+        """
         if cost > 0 and self._guesses.delay_s(request.remote, time.monotonic()):
             raise ResourceExhausted("too many attempts come from this address", "", "try again in a moment")
         self._guesses.charge(request.remote, time.monotonic(), cost)
 
     async def _socket(self, request: web.Request) -> web.WebSocketResponse:
-        """Serves a page whose first message holds its token. No cookie is involved, since ports share cookies."""
+        """Serves a browser tab's WebSocket: authenticates it, and runs its calls until the session ends.
+
+        The first message holds the session token. Cookies are not used, because browsers share them between the ports
+        of a host.
+        """
         page = web.WebSocketResponse(max_msg_size=defaults.GATEWAY_BODY_BYTES, heartbeat=_HEARTBEAT_S, timeout=1)
         connection = cast("WebUiConnection", request.protocol)
         connection.allow(_SIGN_IN_BYTES)
@@ -154,7 +168,8 @@ class WebUiServer:
                     ended.add_done_callback(lambda _: serving.cancel())
                     await asyncio.wait({serving})
                 finally:
-                    # Closing waits for the peer to read, and the page no longer counts against any limit.
+                    # Closing needs a timeout: it waits for the browser to read, and the tab no longer counts against
+                    # any limit.
                     connection.allow(seconds=_CLOSING_S)
                     serving.cancel()
                     await asyncio.wait({serving})
@@ -169,7 +184,11 @@ class WebUiServer:
 
 
 def _secret(message: object, name: str) -> str:
-    """Returns the code or token in a JSON message."""
+    """Returns the sign-in code or session token in the field `name` of a JSON message.
+
+    Raises:
+        InvalidArgument: the message or the secret is malformed.
+    """
     if isinstance(message, str | bytes) and len(message) <= _SIGN_IN_BYTES:
         with suppress(ValueError, TypeError, KeyError, RecursionError):
             secret = json.loads(message)[name]

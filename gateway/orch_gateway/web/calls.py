@@ -1,4 +1,7 @@
-"""Carries the calls of one page over its WebSocket. docs/internals/web.md describes the messages."""
+"""The web UI's RPC layer, which multiplexes the calls of one browser tab over its WebSocket.
+
+docs/internals/web.md describes the messages.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,9 @@ from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
 _log = loggers.get("gateway")
-#: What a call is taken to cost, apart from its `metered` blocks.
+#: The CPU time that each call is charged, in addition to its `metered` blocks.
 _CALL_S: Final = 0.002
-#: These three are by user, because one can open many pages.
+#: These three are keyed by user name rather than by tab, because a user can open many tabs.
 _cpu_s: Final = RateLimit(defaults.WEB_UI_USER_CPU_PERCENT / 100, 1)
 _user_locks: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
 _buffered_bytes: Final[Counter[str]] = Counter()
@@ -44,9 +47,13 @@ _buffered_bytes: Final[Counter[str]] = Counter()
 
 @asynccontextmanager
 async def metered(user: Principal) -> AsyncIterator[None]:
-    """Runs a block that does not wait, within a user's share of the event loop. That also serves the Docker API."""
+    """Rate-limits a block of CPU-bound work: waits until the user has CPU time left, then charges for it.
+
+    The block must not await anything. This keeps one user from monopolising the event loop, which also serves the
+    Docker API.
+    """
     async with _user_locks.setdefault(user.name, asyncio.Lock()):
-        await asyncio.sleep(_cpu_s.delay_s(user.name, time.monotonic()))  # even 0 lets others run
+        await asyncio.sleep(_cpu_s.delay_s(user.name, time.monotonic()))  # even 0 yields to other tasks
         started_s = time.thread_time()
         try:
             yield
@@ -56,25 +63,29 @@ async def metered(user: Principal) -> AsyncIterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Viewer:
-    """The user of a page."""
+    """The signed-in user of a browser tab, with the clients that access the cluster on the user's behalf."""
 
     principal: Principal
-    #: Acts as the user.
+    #: A client that acts as the user.
     client: Client
-    #: Sees what the user sees, but outlasts the user's certificate, because other users share the feed.
+    #: The client for the live feed. It sees what the user sees, but does not depend on the user's certificate, because
+    #: other users share the feed.
     feed_client: Client
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One request of a page. Its arguments come from the browser, so read them with the methods that check them."""
+    """One call from a browser tab, as its handler receives it: the user, the arguments and later input.
+
+    The arguments are untrusted, so read them with the methods that check their types.
+    """
 
     principal: Principal
-    #: Acts as the user.
+    #: A client that acts as the user.
     client: Client
     feed: Feed
     arguments: Mapping[str, Any]
-    #: The JSON values that the browser sends during the call. The call fails if it lets the queue fill up.
+    #: The JSON values that the browser sends while the call runs. The call fails if the queue overflows.
     inputs: asyncio.Queue[Any] = field(default_factory=lambda: asyncio.Queue(defaults.WEB_UI_CALL_INPUTS))
 
     def text(self, name: str) -> str:
@@ -92,30 +103,30 @@ class Call:
         return values
 
     def integer(self, name: str, maximum: int = 2**53) -> int:
-        """Returns an argument from 0 to `maximum`, or 0 if it is absent."""
+        """Returns an integer argument, which must be from 0 to `maximum`, or 0 if it is absent."""
         value = self.arguments.get(name, 0)
         if type(value) is not int or not 0 <= value <= maximum:  # `isinstance` would accept a Boolean
             raise InvalidArgument("invalid request", f"{name} is not a whole number from 0 to {maximum}")
         return value
 
     def flag(self, name: str) -> bool:
-        """Returns whether an argument is true."""
+        """Returns a Boolean argument. Anything but JSON's ``true`` counts as false."""
         return self.arguments.get(name) is True
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A call that pages can make."""
+    """A named call that the web UI can make over its WebSocket, with its handler and required role."""
 
     name: str
-    #: Yields the answers. A string is JSON that is already encoded, so that several pages can share it.
+    #: Yields the call's answers. A string is taken as already encoded JSON, so that several tabs can share it.
     handler: Callable[[Call], AsyncGenerator[Json | str]]
     #: The lowest role that may make the call. The manager checks its own rules too.
     role: UserRole = UserRole.READ
 
 
 class CallServer:
-    """Runs the calls of one page concurrently."""
+    """Serves one browser tab's WebSocket: reads its calls, runs them concurrently and sends the answers."""
 
     def __init__(self, socket: web.WebSocketResponse, viewer: Viewer, feed: Feed, routes: Mapping[str, Route]) -> None:
         self._socket = socket
@@ -123,14 +134,15 @@ class CallServer:
         self._feed = feed
         self._routes = routes
         self._running: dict[int, tuple[Call, asyncio.Task[None]]] = {}
-        #: The size of each call's request and of its unread input.
+        #: The size in bytes of each call's request and of its unread input, by call ID and "call" or "input".
         self._buffered: dict[tuple[int, str], int] = {}
-        #: One task writes for all calls. A call that was cancelled in its own write would leave the answer in the
-        #: socket's buffer, so a page that never reads could fill the memory.
+        #: Messages for the single task that writes to the socket. If calls wrote directly, a call that was cancelled
+        #: during its write would leave its answer in the socket's buffer, so a tab that never reads could exhaust the
+        #: memory.
         self._outbox: asyncio.Queue[bytes] = asyncio.Queue(1)
 
     async def run(self) -> None:
-        """Serves until the socket closes or the browser breaks the protocol. Then it cancels the remaining calls."""
+        """Serves calls until the socket closes or the browser violates the protocol, then cancels the rest."""
         async with TaskGroup() as group:
             writer = group.create_task(self._write_outbox())
             await self._read()
@@ -139,8 +151,8 @@ class CallServer:
     async def _write_outbox(self) -> None:
         while True:
             message = await self._outbox.get()
-            # After a cancellation, aiohttp would finish compressing, and then log that the socket has closed.
-            # So the last write is left to end with the connection.
+            # If the write were cancelled, aiohttp would finish compressing and then log that the socket has closed. So
+            # the last write is shielded, and ends with the connection.
             await asyncio.shield(self._write(message))
 
     async def _write(self, message: bytes) -> None:
@@ -176,7 +188,7 @@ class CallServer:
                 task.cancel()
                 await self._fail(number, ResourceExhausted("the call was ended", "its input arrived too fast"))
             else:
-                # Earlier input counts until the call has read all of it.
+                # Earlier input counts against the user's limit until the call has read all of it.
                 unread = 0 if call.inputs.empty() else self._buffered[number, "input"]
                 self._count_buffered((number, "input"), unread + size)
                 call.inputs.put_nowait(request["input"])
@@ -240,7 +252,7 @@ class CallServer:
 
 
 def _parse(text: str) -> Json | None:
-    """Returns a message of the browser, or None if it is malformed."""
+    """Parses a WebSocket message from the browser, and returns None if it is malformed."""
     try:
         request = json.loads(text)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""The web UI's TLS certificate: from files, or else from the cluster's CA."""
+"""Provides the web UI's TLS certificate: from configured files, or else from the cluster's CA."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ class _Loaded(NamedTuple):
 
 
 class WebUiCertificate:
-    """Loads the certificate, and notices when it is replaced.
+    """Loads the web UI's TLS certificate, and reloads it periodically to pick up a replacement.
 
     Args:
-        sockets: reaches this node's manager.
-        names: what a certificate from the cluster is valid for, besides the address that the browser connects to.
-        files: the certificate file and the key file, or nothing.
+        sockets: the connection to this node's manager, which issues the certificate if there are no files.
+        names: the names for a certificate from the cluster, in addition to the address that the browser connects to.
+        files: the paths of the certificate and its key, or empty to use the cluster's CA.
     """
 
     def __init__(self, sockets: LocalSockets, names: Sequence[str], files: Sequence[Path]) -> None:
         self._sockets = sockets
         self._names = names
         self._files = files
-        #: By local address.
+        #: The cached TLS contexts, by the local address that the browser connected to.
         self._contexts: dict[str, _Loaded] = {}
         self._loading = asyncio.Lock()
 
     async def context(self, client: socket.socket) -> ssl.SSLContext:
-        """Returns the context for a connection. Raises `OrchError` if there is no certificate."""
+        """Returns the TLS context for a browser's connection. Raises `OrchError` if there is no certificate."""
         local_address = client.getsockname()[0].removeprefix("::ffff:")
         async with self._loading:
             if local_address not in self._contexts or self._contexts[local_address].reload_at_s < time.monotonic():
@@ -56,7 +56,11 @@ class WebUiCertificate:
             return self._contexts[local_address].context
 
     async def _issued(self, *names: str) -> Path:
-        """Returns a file on the tmpfs that outlasts the process, because browsers warn about each new certificate."""
+        """Returns the path of a PEM file with a key and a certificate for `names` from the cluster's CA.
+
+        The file is on a tmpfs, and is reused across gateway restarts for half of the certificate's lifetime, because
+        browsers warn about each new certificate.
+        """
         issued = await self._sockets.client().cluster.issue_server_certificate(*names, for_browsers=True)
         digest = hashlib.sha256(issued.roots_pem + " ".join(names).encode()).hexdigest()
         path = self._sockets.manager_socket.with_name(f"page-{digest[:16]}.pem")

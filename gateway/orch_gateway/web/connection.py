@@ -1,4 +1,4 @@
-"""A browser's connection, which gets little time and memory until it has signed in."""
+"""A browser's HTTP connection, with tight limits on its duration and data until it has signed in."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from orch_proto import defaults
 
 
 class WebUiConnection(web.RequestHandler):
-    """Closes itself when its peer sends more than it was allowed.
+    """An aiohttp connection handler that aborts when the browser exceeds its allowed bytes or time.
 
     Args:
         server: handles the requests.
-        host: the peer's IP address.
-        deadline: ends the task that owns the connection.
+        host: the browser's IP address.
+        deadline: the timeout around the task that owns the connection, which `allow` reschedules.
     """
 
     def __init__(self, server: web.Server, host: str, deadline: asyncio.Timeout) -> None:
@@ -30,13 +30,19 @@ class WebUiConnection(web.RequestHandler):
     def allow(
         self, size: float = defaults.WEB_UI_REQUEST_BYTES, seconds: float = defaults.WEB_UI_REQUEST_MS / 1000
     ) -> None:
-        """Sets how much more the peer may send, and for how long it may stay. Both may be infinite."""
+        """Sets how many more bytes the browser may send, and how many more seconds it may stay connected.
+
+        Both may be infinite.
+        """
         self._allowed_bytes = size
         if not self._deadline.expired() and not self.closed.is_set():
             self._deadline.reschedule(asyncio.get_running_loop().time() + seconds)
 
     def data_received(self, data: bytes) -> None:
-        """Counts the data before aiohttp buffers or decompresses it."""
+        """Passes received data on to aiohttp, or aborts the connection if it exceeds the allowed bytes.
+
+        The data is counted before aiohttp buffers or decompresses it.
+        """
         self._allowed_bytes -= len(data)
         if self._allowed_bytes >= 0:
             super().data_received(data)
@@ -44,6 +50,6 @@ class WebUiConnection(web.RequestHandler):
             self.transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Tells the owner."""
+        """Sets the `closed` event when the connection ends, which wakes the task that owns it."""
         super().connection_lost(exc)
         self.closed.set()

@@ -1,4 +1,4 @@
-"""Reads stored events for a page."""
+"""The web UI's calls that read stored cluster events, for the events view and for marks on charts."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL, EVENT_LEVEL_FAILURE, Even
 from orch_support.clock import now_unix_ms
 
 _EVENTS_PER_MESSAGE: Final = 100
-#: How far the leader's clock may be behind.
+#: How far the leader's clock is assumed to be behind the gateway's clock at most.
 _SKEW_MS: Final = 60_000
-#: The actions of a service that its charts mark, with the text of the mark.
+#: Maps the event actions that are marked on a service's charts to the text of the mark.
 _RELEASES: Final = {
     "created": "release",
     "updated": "release",
@@ -32,7 +32,10 @@ _RELEASES_KEPT: Final = 50
 
 
 async def _events(call: Call) -> AsyncGenerator[Json]:
-    """Yields the newest past events and whether there are more. With ``follow``, new ones follow and may repeat one."""
+    """Yields the latest stored events that match the call's filters, and then whether older ones exist.
+
+    With ``follow``, it then yields new events as they occur, and may repeat an event.
+    """
     where: Json = {key: value for key in ("stack", "service", "node") if (value := call.text(key))}
     level = EventLevel.ValueType(call.integer("level", EVENT_LEVEL_FAILURE))
     read = partial(call.client.cluster.events, min_level=level, **where)
@@ -60,11 +63,14 @@ async def _events(call: Call) -> AsyncGenerator[Json]:
 
 
 async def _releases(call: Call) -> AsyncGenerator[Json]:
-    """Yields a service's releases and rollbacks of the last day, oldest first, whenever there is another."""
+    """Yields a service's releases, restarts and rollbacks of the last day, for the marks on its charts.
+
+    The whole list is yielded again, oldest first, whenever an entry is added.
+    """
     service_id = await visible_id(call, "service")
     since_ms = now_unix_ms() - defaults.USAGE_COARSE_KEPT_MS
     releases: deque[Json] = deque(maxlen=_RELEASES_KEPT)
-    # The name has an index, and the ID leaves out the tasks.
+    # Filter by both: events are indexed by the service's name, and the ID excludes the events of its tasks.
     name = call.feed.snapshot().services_and_containers[service_id].spec.annotations.name
     yield {"releases": []}
     events = call.client.cluster.events(

@@ -1,4 +1,8 @@
-"""Explanations for the web UI. They come from the feed, so only an autoscaled service's usage costs a call."""
+"""The web UI's ``explain`` call, which explains the state of a service or node every few seconds.
+
+The explanation is computed from the feed's cached state. Only an autoscaled service's usage needs a call to the
+manager.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The live state of the cluster. All pages whose users see the same objects share one watch and one encoding."""
+"""Feeds: live copies of the cluster's state, which the gateway streams to the web UI as rows of JSON.
+
+All browser tabs whose users may see the same objects share one feed, and so one watch and one encoding of each update.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from orch_support.clock import now_unix_ms
 _log = loggers.get("gateway")
 _CONFIRM_S: Final = defaults.WEB_UI_CONFIRM_MS / 1000
 _RETRY_S: Final = 0.5
-#: The pause between updates grows with their cost, so that they take about this share of a core.
+#: The share of a CPU core that updates should take. The pause between updates grows with their cost.
 _CPU_SHARE: Final = 0.06
 _SHORTEST_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 0.3
@@ -34,25 +37,28 @@ _KINDS: Final = ("node", "stack", "service", "task")
 
 
 def encode(value: object) -> str:
-    """Returns compact JSON."""
+    """Encodes a value as compact JSON."""
     return json.dumps(value, separators=(",", ":"))
 
 
 class Feed:
-    """A copy of the nodes, stacks, services, tasks and recent events that one client sees."""
+    """A live copy of the nodes, stacks, services, tasks and recent events that one role and team may see.
+
+    It watches the manager, and publishes each change to all browser tabs that share the feed.
+    """
 
     def __init__(self, client: Client) -> None:
-        #: For reads whose results all pages of this feed share.
+        #: The client for reads whose results are shared by all tabs of this feed.
         self.client: Final = client
         self.reads: Final = SharedReads()
         self._copy = client.cluster.watched_copy(*_KINDS, brief=True, stale=True)
-        #: The tasks by service. Snapshots share the groups, so the first change after one copies its group.
+        #: The tasks by service ID and task ID. The inner dicts are shared with snapshots, so they are copied on write.
         self._groups: dict[str, dict[str, Task]] = {}
         self._events: deque[ClusterEvent] = deque(maxlen=defaults.WEB_UI_EVENTS)
         self._info = ClusterInfoResponse()
-        #: Why the copy may be out of date, by the activity that has failed.
+        #: Why the copy may be out of date: the last error of each background activity, or "" if it works.
         self._failures: dict[str, str] = {}
-        #: The activities that have neither succeeded nor failed yet.
+        #: The activities that have neither succeeded nor failed yet. Nothing is published until this is empty.
         self._starting = {"watch", "confirm"}
         self._changed = asyncio.Event()
         self._nodes_changed = asyncio.Event()
@@ -64,20 +70,29 @@ class Feed:
         self._everything = ""
 
     def snapshot(self) -> Snapshot:
-        """Returns the state that the pages show. It is empty until `wait_loaded` returns. Do not edit its objects."""
+        """Returns the cluster state that the feed published last. Do not modify its objects.
+
+        It is empty until `wait_loaded` returns.
+        """
         return self._snapshot
 
     async def wait_loaded(self) -> Snapshot:
-        """Returns the `snapshot` as soon as there is one."""
+        """Returns the feed's current snapshot, first waiting for the initial load if necessary."""
         return self._snapshot if self._version else await self.next_snapshot()
 
     async def next_snapshot(self) -> Snapshot:
-        """Waits for the next update. There is one after each change, and at least every `WEB_UI_CONFIRM_MS`."""
+        """Waits for the feed's next update, and returns the new snapshot.
+
+        An update follows each change, and comes at least every `WEB_UI_CONFIRM_MS`.
+        """
         await self._published.wait()
         return self._snapshot
 
     async def updates(self) -> AsyncGenerator[str]:
-        """Yields all rows as JSON, and then the changes. A reader that misses a change gets all rows again."""
+        """Yields the JSON messages for one browser tab: first the full state, and then each change.
+
+        A reader that is too slow and misses a change gets the full state again.
+        """
         sent = 0
         while True:
             if sent == self._version:
@@ -89,7 +104,7 @@ class Feed:
             yield self._latest_change if is_next else self._everything
 
     async def run(self) -> None:
-        """Keeps the copy up to date until cancelled."""
+        """Keeps the feed up to date with the manager and publishes its changes, until cancelled."""
         async with self._copy, TaskGroup() as group:
             group.create_task(self._repeat("watch", self._watch))
             group.create_task(self._repeat("confirm", self._confirm))
@@ -114,7 +129,11 @@ class Feed:
         self._changed.set()
 
     async def _watch(self) -> None:
-        """Follows the manager's own copy, which it has even without a leader. `_confirm` tells if that is current."""
+        """Applies the changes from the manager's watch to the feed, and reports when the watch is down.
+
+        The watch follows the manager's local state, so it works even without a leader. `_confirm` checks whether that
+        state is current.
+        """
         while True:
             for kind, item, is_removed in await self._copy.next_changes():
                 if kind == "task":
@@ -138,7 +157,11 @@ class Feed:
             del self._groups[task.service_id]
 
     async def _confirm(self) -> None:
-        """Checks that the manager reaches a quorum. A watch is just as silent on a manager that is cut off."""
+        """Checks periodically that the manager reaches a quorum, and marks the feed as stale if it does not.
+
+        The watch cannot tell, because it is as silent on a partitioned manager as in a calm cluster. This also
+        refreshes the cluster info.
+        """
         while True:
             self._nodes_changed.clear()
             try:
@@ -156,7 +179,10 @@ class Feed:
                     await self._nodes_changed.wait()
 
     async def _follow_events(self) -> None:
-        """Reads the past ones first. That call ends, which shows that events arrive even if there are none."""
+        """Keeps the feed's recent events up to date: reads the past events, and then follows new ones.
+
+        The separate first call ends, which proves that events can be read even if there are none.
+        """
         for follow in (False, True):
             events = self.client.cluster.events(
                 last=defaults.WEB_UI_EVENTS, min_level=EVENT_LEVEL_CHANGE, follow=follow
@@ -187,7 +213,7 @@ class Feed:
                 self._latest_change = encode(self._rows.update(self._snapshot, failure))
             except Exception:
                 self._rows.mark_stale(_GATEWAY_FAILED)
-                self._version += 1  # some rows may have changed, so every page gets all of them
+                self._version += 1  # skip a version so every tab gets all rows, since some may have changed
                 raise
             finally:
                 self._everything = ""
@@ -206,7 +232,10 @@ class _SharedFeed:
 
 
 class Feeds:
-    """The feeds that are in use. The manager decides what each one sees."""
+    """The running feeds, one for each combination of role and team that has a browser tab open.
+
+    The manager decides which objects each feed can see.
+    """
 
     def __init__(self) -> None:
         #: By role and team.
@@ -214,7 +243,10 @@ class Feeds:
 
     @asynccontextmanager
     async def shared(self, principal: Principal, client: Client) -> AsyncIterator[Feed]:
-        """Yields the feed for a user. The first page starts it with `client`, and the last one stops it."""
+        """Yields the feed for a user's role and team, for as long as a browser tab needs it.
+
+        The first tab starts the feed with `client`, and the last tab to leave stops it.
+        """
         key = (principal.role, principal.team)
         if key not in self._feeds:
             feed = Feed(client)

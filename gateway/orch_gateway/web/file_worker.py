@@ -1,4 +1,7 @@
-"""The child process that `stack_files` starts for one job. It reads the job from its input and writes the result."""
+"""The sandboxed child process in which `stack_files` loads or exports one stack file.
+
+It reads the job as JSON from standard input, and writes the result as JSON to standard output.
+"""
 
 from __future__ import annotations
 

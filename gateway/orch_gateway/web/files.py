@@ -1,4 +1,4 @@
-"""The web UI's files. Each is compressed when it is first requested."""
+"""Serves the web UI's static files. Each file is compressed on its first request, and then cached."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def _load(path: Path, _modified_ns: int) -> tuple[bytes, bytes, str]:
 
 
 async def serve_file(request: web.Request) -> web.Response:
-    """Answers with a file. Browsers revalidate it on every load, so they never mix two versions."""
+    """Responds with a static file of the web UI.
+
+    Browsers must revalidate it by its ETag on every load, so they never mix files from two versions of orch.
+    """
     if (path := _paths().get(request.path)) is None:
         raise web.HTTPNotFound
     content, compressed, etag = _load(path, path.stat().st_mtime_ns)

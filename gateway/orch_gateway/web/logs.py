@@ -1,4 +1,7 @@
-"""Searches and follows logs for a page, at a rate that a browser can take however much the tasks write."""
+"""The web UI's ``logs`` call, which searches and follows the logs of tasks.
+
+The output is throttled to a rate that a browser can handle, however much the tasks write.
+"""
 
 from __future__ import annotations
 
@@ -19,21 +22,24 @@ from orch_proto.node_pb2 import LOG_NOTICE_UNSEARCHED, LogLine
 from orch_support.clock import now_unix_ms
 
 _MESSAGE_BYTES: Final = 64_000
-#: The size of a row without its text, roughly.
+#: The approximate size of a log line's JSON without its text.
 _ROW_BYTES: Final = 150
 _PAUSE_S: Final = 0.1
 
 
 class _Backlog:
-    """The newest lines that the web UI has not received yet, oldest first."""
+    """A bounded buffer of the log lines that have not been sent to the browser yet, oldest first.
+
+    When it overflows, the oldest lines are replaced by a count of skipped lines.
+    """
 
     def __init__(self) -> None:
         self.rows: list[Json] = []
-        #: The manager's remarks about nodes whose lines do not arrive, by node ID.
+        #: The manager's notices about nodes whose lines do not arrive, by node ID.
         self.silent: dict[str, str] = {}
-        #: Other remarks about missing lines, by service or node. The web UI does not retry for those.
+        #: Other notices about missing lines, by ``SERVICE@NODE``. The web UI does not retry to get those lines.
         self.gaps: dict[str, str] = {}
-        #: The tasks and streams whose current line was cut.
+        #: The task ID and stream of each line that was truncated and has not ended yet. The rest of it is dropped.
         self._cut: set[tuple[str, str]] = set()
         #: Set when lines arrive, and when `fill` has ended.
         self.changed = asyncio.Event()
@@ -50,7 +56,7 @@ class _Backlog:
                 self.changed.set()
                 self.rows.sort(key=itemgetter("at"))
                 excess = len(self.rows) - defaults.WEB_UI_LOG_LINES
-                if excess > 1:  # The remark that replaces them takes a row itself.
+                if excess > 1:  # The "skipped" marker takes a row itself.
                     skipped = sum(row.get("skipped", 1) for row in self.rows[:excess])
                     self.rows[:excess] = [{"at": self.rows[excess - 1]["at"], "skipped": skipped}]
 
@@ -89,9 +95,10 @@ class _Backlog:
 
 
 async def _logs(call: Call) -> AsyncGenerator[Json | str]:
-    """Yields the gateway's time, and then lines, which the web UI confirms.
+    """Streams log lines to the browser in batches, after a first message with the gateway's time.
 
-    After an outage the web UI resumes the call.
+    The browser must acknowledge each batch before the next is sent. After an outage, the browser resumes by making the
+    call again.
     """
     yield {"now": now_unix_ms(), "overlap": LOG_OVERLAP_MS}
     batches = call.client.tasks.log_batches(
@@ -117,7 +124,8 @@ async def _logs(call: Call) -> AsyncGenerator[Json | str]:
                 continue
             message = backlog.take()
             yield message
-            await call.inputs.get()  # so that lines never queue up before the answers to other calls
+            # Wait for the acknowledgement, so that lines never queue up ahead of the answers to other calls.
+            await call.inputs.get()
             await asyncio.sleep(len(message) / defaults.WEB_UI_LOG_BYTES_PER_S + (0 if backlog.rows else _PAUSE_S))
         filling.result()
         yield {"ended": True}

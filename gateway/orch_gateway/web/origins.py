@@ -1,4 +1,7 @@
-"""Keeps other sites out of the web UI, and the web UI away from other sites."""
+"""Protects the web UI from other sites, with checks of Host and Origin and with security headers.
+
+The headers also keep the web UI from loading anything from other sites.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ SECURITY_HEADERS: Final = {
 
 
 class Origins:
-    """The addresses under which the web UI may be opened.
+    """Checks the Host and Origin headers of requests against the addresses that the web UI is served at.
 
     Args:
         names: the DNS names of this machine.
@@ -36,7 +39,10 @@ class Origins:
         self._public_url = public_url
 
     def check_host(self, request: web.Request) -> None:
-        """Refuses an unknown name, which DNS rebinding would bring. Any port will do, because tunnels change it."""
+        """Refuses a request whose Host is neither an IP address nor a known name, to prevent DNS rebinding.
+
+        Any port is accepted, because tunnels change the port.
+        """
         found = _HOST.fullmatch(request.headers.get("Host", "").lower())
         name = (found[1] or found[2]) if found else ""
         if name not in self.names:
@@ -48,7 +54,10 @@ class Origins:
                 raise web.HTTPMisdirectedRequest(text=text) from None
 
     def check_origin(self, request: web.Request) -> None:
-        """Refuses a request that the web UI itself has not made. Another port of this host is another site."""
+        """Refuses a request whose Origin is not the web UI itself, to prevent cross-site requests.
+
+        Another port on the same host counts as another site.
+        """
         origin = request.headers.get("Origin")
         if not origin or origin not in (f"{request.scheme}://{request.host}", self._public_url):
             raise web.HTTPForbidden(text="The request comes from another site. Behind a proxy, set orchd's --ui-url.\n")

@@ -1,4 +1,4 @@
-"""What an action of the web UI is about, and what it would do."""
+"""The types that describe an action of the web UI: its target object, and the proposed change."""
 
 from __future__ import annotations
 
@@ -13,46 +13,53 @@ from orch_proto.control_pb2 import PlanStackResponse
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The object of an action, as it is now."""
+    """The current state of the service, node, stack or volume that an action of the web UI applies to."""
 
     name: str
     item: Any
-    #: What the user sees of it. The manager's own writes, such as a status, do not change this.
+    #: The part of the object that users define. The manager's own writes, such as status updates, do not change it.
     spec: Any
     release: int = 0
 
     @property
     def state(self) -> str:
-        """A token that the web UI sends back, to prove that it has seen the object as it is now."""
+        """A token made from the object's release number and a hash of its spec.
+
+        The web UI sends it back with an action, to prove that the user has seen the object as it is now.
+        """
         digest = hashlib.sha256(self.item.id.encode() + self.spec.SerializeToString(deterministic=True))
         return f"{self.release}:{digest.hexdigest()[:16]}"
 
     def has_release_of(self, state: str) -> bool:
-        """Returns whether an earlier `state` was that of the same release."""
+        """Returns whether an earlier `state` token has the same release number as the object has now."""
         return state.startswith(f"{self.release}:")
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """An action with its plan."""
+    """A planned action of the web UI: the dry run to preview, and the function that carries it out."""
 
     #: The arguments of the equivalent `orch` command.
     command: list[str]
     plan: PlanStackResponse
-    #: Makes the change, unless the object has been written to since it was read. Returns warnings, or what has them.
+    #: Makes the change, unless the object was written to after it was read. Its result may have `warnings`.
     run: Callable[[], Awaitable[Any]]
-    #: What the user must accept explicitly.
+    #: The consequences that the user must accept explicitly, each as a sentence.
     risks: Sequence[str] = ()
     details: Json = field(default_factory=dict)
-    #: The parts of the plan that can change while the object stays the same, and must not after the preview.
+    #: The parts of the plan that can change even though the object does not. If they differ from the preview, the
+    #: action is refused.
     terms: Sequence[object] = ()
 
     @property
     def digest(self) -> str:
-        """A token that the web UI sends back, to prove that it has seen these `terms`. Empty if there are none."""
+        """A hash of `terms`, or "" if there are none.
+
+        The web UI sends it back with an action, to prove that the user has previewed these terms.
+        """
         return hashlib.sha256(repr(self.terms).encode()).hexdigest()[:16] if self.terms else ""
 
 
 def flags(**values: bool) -> list[str]:
-    """Returns the command line options for the values that are set."""
+    """Returns a command line flag for each true argument: ``keep_secrets=True`` gives ``--keep-secrets``."""
     return [f"--{name.replace('_', '-')}" for name, is_set in values.items() if is_set]

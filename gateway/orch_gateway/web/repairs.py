@@ -1,4 +1,4 @@
-"""The actions that restore or fail over a volume, remove a dead node, and stop or start a stack."""
+"""Plans the web UI's actions that restore or fail over a volume, remove a node, or stop or start a stack."""
 
 from __future__ import annotations
 
@@ -19,14 +19,18 @@ from orch_proto.specs_pb2 import VolumeSpec
 
 
 async def read_volume(call: Call) -> Target:
-    """Returns the volume of an action. Only its plan can show that it has changed."""
+    """Returns a `Target` that has only the name of the action's volume.
+
+    Its spec is empty, so only the action's plan can reveal that the volume has changed since a preview.
+    """
     return Target(call.text("name"), Volume(), VolumeSpec())
 
 
 async def restore_volume(call: Call, target: Target) -> Proposal:
-    """Proposes the restore of the newest backup, or of the one that the argument `at` names."""
+    """Plans the restore of a volume from its newest backup, or from the backup whose time is in `at`."""
     copies = await call.client.volumes.recorded()
-    if all(copy.name != target.name for copy in copies):  # first, so that no team learns of another's restore
+    # Check this first, so that no team can learn about another team's restore.
+    if all(copy.name != target.name for copy in copies):
         raise NotFound(f"cannot restore volume {target.name}", "it was not found", "look for it under Volumes")
     check_not_running(target.name)
     plan = await call.client.volumes.plan_restore(target.name, at=call.integer("at"))
@@ -37,7 +41,8 @@ async def restore_volume(call: Call, target: Target) -> Proposal:
         for each in plan.volumes
     ]
     restore = {"at": first.backup_time_unix_ms, "node": first.target, "volumes": rows}
-    # A restore in place leaves the same plan behind. Only the copy that it has kept shows that it has happened.
+    # After a restore in place, the plan is the same as before. Only the copy that the restore has kept shows that it
+    # happened, so that goes into the terms and prevents a repeat.
     kept = sorted(copy.name for copy in copies if is_from_before_restore(copy.name))
 
     async def run() -> RunningRestore:
@@ -54,7 +59,7 @@ async def restore_volume(call: Call, target: Target) -> Proposal:
 
 
 async def fail_over_volume(call: Call, target: Target) -> Proposal:
-    """Proposes the switch to the snapshot that the standby has now."""
+    """Plans the failover of a volume to the snapshot that its standby has now."""
     volumes = call.client.volumes
     if all(copy.name != target.name for copy in await volumes.recorded()):
         raise NotFound(f"cannot fail over volume {target.name}", "it was not found", "look for it under Volumes")
@@ -77,7 +82,7 @@ async def fail_over_volume(call: Call, target: Target) -> Proposal:
 
 
 async def remove_node(call: Call, target: Target) -> Proposal:
-    """Proposes the removal of a node that is down, by force if it is a manager or has data."""
+    """Plans the removal of a node that is down, with force if the node is a manager or holds data."""
     nodes = call.client.nodes
     node = target.item
     try:
@@ -97,13 +102,13 @@ async def remove_node(call: Call, target: Target) -> Proposal:
         run,
         list(plan.losses),
         {"lost": [{"name": name, "backup": backups.get(name, 0)} for name in plan.lost_volumes]},
-        # A node that was back for a while may have newer data.
+        # Include when the node went down: if it was back for a while after the preview, it may have newer data.
         terms=[node.status.since_unix_ms, list(plan.losses), list(plan.warnings)],
     )
 
 
 async def stop_or_start_stack(call: Call, target: Target, *, stop: bool) -> Proposal:
-    """Proposes the stop or the start of all services of a stack."""
+    """Plans stopping or starting all services of a stack."""
     stacks = call.client.stacks
     plan = await stacks.plan_stop_or_start(target.name, stop=stop)
     return Proposal(
@@ -119,7 +124,7 @@ async def _last_backups(client: Client) -> dict[str, int]:
 
 
 async def _backups(call: Call) -> AsyncGenerator[Json]:
-    """Names the volumes that have a backup, without asking any node or the target."""
+    """Yields the names of the volumes that have a backup, without asking any node or the backup target."""
     yield {"volumes": sorted(await _last_backups(call.client))}
 
 

@@ -1,4 +1,7 @@
-"""The restores that pages have started. The leader ends one when its call ends, so these calls outlast their pages."""
+"""Runs the volume restores that were started from the web UI, in the gateway's background.
+
+The leader cancels a restore when its gRPC call ends, so these calls must outlive the browser tab that started them.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,15 @@ from orch_support import loggers
 _log = loggers.get("gateway")
 _PROGRESS_S: Final = 0.5
 _MOST_WARNINGS: Final = 100
-#: Each has a stream to the manager, which limits those.
+#: The restores in progress. Each holds a stream to the manager, and the manager limits the number of streams.
 _running: Final[set[RunningRestore]] = set()
 
 
 class RunningRestore:
-    """Starts a restore with the backup and the node of its plan."""
+    """A volume restore that runs as a background task, with its progress and warnings.
+
+    Creating the object starts the restore, with the backup and the node that `plan` names.
+    """
 
     def __init__(self, client: Client, plan: RestorePlan) -> None:
         self.volumes: Final = [volume.name for volume in plan.volumes]
@@ -36,7 +42,10 @@ class RunningRestore:
         _running.add(self)
 
     async def follow(self) -> AsyncGenerator[Json]:
-        """Yields the progress until the restore ends, and raises its error. Leaving early does not end it."""
+        """Yields the restore's progress periodically until it ends, and raises its error if it fails.
+
+        Closing the generator does not cancel the restore.
+        """
         while not self.task.done():
             yield {"progress": self.progress}
             await asyncio.wait([self.task], timeout=_PROGRESS_S)
@@ -59,7 +68,7 @@ class RunningRestore:
 
 
 def check_not_running(volume: str) -> None:
-    """Raises `FailedPrecondition` if a page of this process is restoring a volume."""
+    """Raises `FailedPrecondition` if this gateway process is already restoring the volume."""
     for restore in _running:
         if volume in restore.volumes:
             step = restore.progress["step"]
@@ -67,12 +76,12 @@ def check_not_running(volume: str) -> None:
 
 
 def is_any_running() -> bool:
-    """Returns whether this process must stay for a restore."""
+    """Returns whether any volume restore is running, in which case the gateway must not exit as idle."""
     return bool(_running)
 
 
 async def cancel_all() -> None:
-    """Ends the restores, as Ctrl-C ends the command."""
+    """Cancels all running restores and waits for them, as Ctrl-C does for ``orch volume restore``."""
     tasks = [restore.task for restore in _running]
     for task in tasks:
         task.cancel()

@@ -1,4 +1,4 @@
-"""The calls that a page can make."""
+"""The table of all calls that the web UI can make over its WebSocket, and the function that serves them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_model.access.teams import stated_name
 
 
 async def _state(call: Call) -> AsyncGenerator[Json | str]:
-    """Says who the user is, and then follows the cluster."""
+    """Yields the signed-in user's name, role and team, and then the feed's live updates of the cluster."""
     user = call.principal
     yield {"user": {"name": user.name, "role": user.role, "team": stated_name(user.team)}}
     async with aclosing(call.feed.updates()) as updates:
@@ -42,6 +42,6 @@ ROUTES: Final = {
 
 
 async def serve_calls(socket: web.WebSocketResponse, viewer: Viewer, feeds: Feeds) -> None:
-    """Serves the calls of a signed-in page until its socket closes."""
+    """Serves the WebSocket calls of a signed-in browser tab until its socket closes."""
     async with feeds.shared(viewer.principal, viewer.feed_client) as feed:
         await CallServer(socket, viewer, feed, ROUTES).run()

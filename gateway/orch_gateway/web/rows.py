@@ -1,4 +1,7 @@
-"""Turns objects into the small rows that the web UI draws, and finds the rows that have changed."""
+"""Converts cluster objects into *rows*, the small JSON objects that the web UI displays.
+
+It also works out which rows have changed between two snapshots, so that only those are sent.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +49,15 @@ _MOST_SLOWDOWN: Final = 5  # `SharedReads` forgets a result after a minute
 
 
 def slowdown(snapshot: Snapshot) -> int:
-    """Returns how many times less often a page asks all nodes than it would in a small cluster."""
+    """Returns the factor, from 1 to 5, by which the web UI polls all nodes less often in a large cluster."""
     return min(max(math.ceil(len(snapshot.nodes) / _NODES_PER_ROUND), 1), _MOST_SLOWDOWN)
 
 
 class RowTables:
-    """The rows of one feed. Only objects that have changed are converted again."""
+    """The JSON rows for one feed's nodes, stacks, services and tasks, which are updated incrementally.
+
+    Only the objects that have changed are converted again.
+    """
 
     def __init__(self) -> None:
         self._previous = Snapshot(0)
@@ -61,19 +67,21 @@ class RowTables:
         self._events: list[Json] = []
 
     def everything(self) -> Json:
-        """Returns the message that replaces all that a page knows."""
+        """Returns a message with the full state, which replaces everything that a browser tab has."""
         return {"reset": True, **self._values, **self._tables, "events": self._events}
 
     def mark_stale(self, reason: str) -> None:
-        """Makes `everything` say that the rows are out of date, until the next `update` that succeeds."""
+        """Marks the state that `everything` returns as out of date, until the next successful `update`."""
         self._values = self._values | {"stale": reason}
 
     def update(self, new: Snapshot, failure: str) -> Json:
-        """Returns the message with the changes since the previous snapshot. A row that was removed is None.
+        """Updates the rows from a new snapshot, and returns a message with only what has changed.
+
+        In the message, a removed row is None.
 
         Args:
-            new: the current state.
-            failure: why it may be out of date, or an empty string.
+            new: the cluster's current state.
+            failure: why that state may be out of date, or an empty string.
         """
         old = self._previous
         all_services, groups, down = new.services_and_containers, new.groups, new.down
@@ -110,7 +118,7 @@ class RowTables:
         self._previous = new
         self._values = values
         self._events = [*self._events, *events]
-        del self._events[: len(self._events) - len(new.events)]  # those that the feed has dropped
+        del self._events[: len(self._events) - len(new.events)]  # drop the events that the feed has dropped
         return message | {name: rows for name, rows in tables.items() if rows}
 
     def _convert(
@@ -150,7 +158,7 @@ def _affected_services_and_tasks(old: Snapshot, new: Snapshot) -> tuple[set[str]
         tasks.update(task.id for task in new.tasks.values() if task.node_id in flipped)
     for service_id in services:
         tasks.update(new.groups.get(service_id, ()))
-    # A service's row counts its tasks. A container changes only with its tasks.
+    # A service's row counts its tasks, so it may change with them. A standalone container's row changes only that way.
     for snapshot in (old, new):
         services.update(snapshot.tasks[key].service_id for key in tasks if key in snapshot.tasks)
     return services, tasks
@@ -164,14 +172,14 @@ def _with_changed_memory_kills(old: Snapshot, new: Snapshot) -> set[str]:
 
 
 def _compact(**fields: object) -> Json:
-    """Returns the fields that are set. The web UI treats the others as empty."""
+    """Returns a dict of the fields that are not empty. The web UI treats missing fields as empty."""
     return {key: value for key, value in fields.items() if value}
 
 
 def image_tag(image: str) -> str:
-    """Returns the short form of an image's version: its tag, or else the start of its digest."""
+    """Returns a short label for an image: its tag, or else the start of its digest, or else "latest"."""
     name, _, digest = image.partition("@")
-    tag = name.rpartition("/")[2].partition(":")[2]  # A colon before the last slash is that of a registry's port.
+    tag = name.rpartition("/")[2].partition(":")[2]  # A colon before the last slash introduces a registry's port.
     short_digest = digest.partition(":")[2][:7]
     return tag or short_digest or "latest"
 
@@ -204,14 +212,18 @@ def _node_row(node: Node) -> Json:
 
 
 def _images(releases: Sequence[StackRelease]) -> dict[int, Json]:
-    """Returns the first few images by release: those that it introduced, then those that the fewest releases share."""
+    """Returns the few images to show for each of a stack's releases, keyed by release number.
+
+    `releases` is newest first. The images that a release introduced come first, and then those that the fewest releases
+    share.
+    """
     used = [{spec.task.container.image for spec in release.spec.services} for release in releases]
     uses = Counter(image for images in used for image in images)
     digests = Counter(image.partition("@")[0] for image in uses)
 
     def name(image: str) -> str:
         tagged, _, digest = image.partition("@")
-        has_moved = digest and digests[tagged] > 1  # as "latest" does
+        has_moved = digest and digests[tagged] > 1  # the tag has pointed to several digests, as "latest" does
         return f"{tagged}@{digest.partition(':')[2][:7]}" if has_moved else tagged
 
     found = {}
@@ -319,7 +331,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
 
 
 def _task_state(task: Task, down: Container[str]) -> str:  # noqa: PLR0911 - one return per state
-    """Returns the state that a task's mark shows."""
+    """Returns the simplified state that the web UI shows for a task, such as "running" or "unreachable"."""
     state = task.status.state
     if state > types.TASK_STATE_RUNNING:
         return "failed" if state in _FAILED else "finished"
@@ -365,7 +377,7 @@ def _task_row(task: Task, service: Service | None, down: Container[str]) -> Json
 
 
 def event_row(event: ClusterEvent) -> Json:
-    """Returns an event as the web UI shows it."""
+    """Converts a cluster event into the JSON row that the web UI displays."""
     return _compact(
         at=event.timestamp_unix_ms,
         position=event.position,
@@ -374,7 +386,8 @@ def event_row(event: ClusterEvent) -> Json:
         name=event.object_name,
         action=event.action,
         text=describe_event(event),
-        reason=added_reason(event) if event.kind == types.OBJECT_KIND_TASK else "",  # repetitions are folded by it
+        # The web UI groups repeated task events by their reason.
+        reason=added_reason(event) if event.kind == types.OBJECT_KIND_TASK else "",
         author=event.author,
         output=event.output,
         **{key: event.attributes.get(key) for key in ("stack", "service", "node")},

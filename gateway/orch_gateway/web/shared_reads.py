@@ -1,4 +1,4 @@
-"""Lets the pages of a feed share the results of what no watch covers, such as usage and volumes."""
+"""Lets the browser tabs of one feed share polled data that no watch covers, such as usage and volumes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 _T = TypeVar("_T")
-#: Pages repeat their reads more often than this, so an older one has lost its readers.
+#: How long a result is kept. Tabs repeat their reads more often than this, so an older result has no readers left.
 _KEPT_S: Final = 60.0
 
 
@@ -26,13 +26,17 @@ class _Read:
 
 
 class SharedReads:
-    """The latest read of each key."""
+    """A cache of the latest read for each key, which also lets concurrent callers share one read."""
 
     def __init__(self) -> None:
         self._reads: dict[Hashable, _Read] = {}
 
     async def result(self, key: Hashable, occasion: object, read: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Returns the result of the read that is running or was made on the same occasion, or else of a new one."""
+        """Returns the result of `read` for a key, reusing a running or cached read if possible.
+
+        `occasion` is any value that changes when the data should be read again, such as the number of a polling round.
+        A finished read is reused only if it succeeded and had the same `occasion`.
+        """
         if key not in self._reads or not self._reads[key].serves(occasion):
             now_s = time.monotonic()
             self._reads = {other: each for other, each in self._reads.items() if now_s - each.started_s < _KEPT_S}

@@ -1,6 +1,7 @@
-"""A shell in a task. Each side confirms the other's messages, and stops sending while too many are unconfirmed.
+"""The web UI's ``shell`` call, which runs an interactive shell in a task's container.
 
-The web UI sends ``{"keys": BASE64}``, ``{"size": [ROWS, COLUMNS]}`` and ``{"shown": true}``. It receives ``command``,
+For flow control, each side acknowledges the other's messages, and stops sending while too many are unacknowledged. The
+browser sends ``{"keys": BASE64}``, ``{"size": [ROWS, COLUMNS]}`` and ``{"shown": true}``. It receives ``command``,
 ``output``, ``written`` and finally ``exit``.
 """
 
@@ -22,8 +23,8 @@ from orch_proto.defaults import WEB_UI_SHELL_WINDOW
 _LARGEST_SIZE: Final = 2000
 _MESSAGE_BYTES: Final = 4096
 _BUFFER_BYTES: Final = 32 * 1024
-#: After Ctrl-C, a page that lags behind skips output for this long, as a terminal discards its queue. Megabytes may
-#: be in transit from the node.
+#: After Ctrl-C, output is discarded for `_SKIP_S` seconds if the browser lags behind, just as a terminal discards its
+#: queue. Megabytes may be in transit from the node.
 _INTERRUPT: Final = b"\x03"
 _SKIP_S: Final = 5.0
 
@@ -47,16 +48,16 @@ async def _shell(call: Call) -> AsyncGenerator[Json]:
 
 
 class _Relay:
-    """Carries input and output between a page and a process, with bounded buffers."""
+    """Relays input and output between a browser's terminal and a shell process, with bounded buffers."""
 
     def __init__(self, call: Call, process: Process) -> None:
         self._call = call
         self._process = process
         self._keys: asyncio.Queue[bytes] = asyncio.Queue(WEB_UI_SHELL_WINDOW)
         self._output = bytearray()
-        #: How many messages with output the web UI has yet to confirm.
+        #: How many output messages the browser has not acknowledged yet.
         self._unshown = 0
-        #: How many messages with keys have been written to the process, but not confirmed to the web UI.
+        #: How many input messages have been written to the process, but not yet acknowledged to the browser.
         self._written = 0
         self._skip_until_s = 0.0
         self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
@@ -85,7 +86,11 @@ class _Relay:
             await asyncio.gather(reader, return_exceptions=True)
 
     async def _receive(self) -> None:
-        """Never waits for the process, which may itself be waiting until its output has been shown."""
+        """Handles the browser's messages: keystrokes, terminal resizes and acknowledgements of output.
+
+        It never waits for the process. That could deadlock, because the process may be blocked until its output is
+        acknowledged.
+        """
         while True:
             try:
                 match await self._call.inputs.get():

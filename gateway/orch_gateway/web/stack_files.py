@@ -1,4 +1,7 @@
-"""Reads and writes the stack files of the web UI, in a child process with limited time and memory."""
+"""Parses and generates the stack files of the web UI's editor, in a sandboxed child process.
+
+The child, `file_worker`, has limited time and memory.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,15 @@ from orch_proto.objects_pb2 import Stack
 from orch_proto.specs_pb2 import StackSpec
 
 _COMMAND: Final = (sys.executable, "-P", "-m", "orch_gateway.web.file_worker")
-#: One lock for each user who is waiting, and under the key None the permits that all users share.
+#: Limits on concurrent jobs: a lock for each user with a pending job, and under None the semaphore for all users.
 _semaphores: Final[WeakValueDictionary[str | None, asyncio.Semaphore]] = WeakValueDictionary()
 
 
 async def running_spec(client: Client, stack: Stack) -> StackSpec:
-    """Returns a stack's current release with its services as they are now, which scaling and rollbacks change."""
+    """Returns the spec of a stack's current release, with its services replaced by their live specs.
+
+    They can differ from the release after scaling or a rollback.
+    """
     spec = StackSpec()
     spec.CopyFrom(stack.current.spec)
     del spec.services[:]
@@ -38,16 +44,20 @@ async def running_spec(client: Client, stack: Stack) -> StackSpec:
 
 
 async def editable_text(user: str, stored: StackSpec, source: str) -> str:
-    """Returns the text that the editor starts from. Deploying it changes nothing."""
+    """Returns the stack file that the editor starts with. Deploying it unchanged changes nothing.
+
+    That is the deployed file `source` if it describes the running spec `stored`, and otherwise a file generated from
+    `stored`.
+    """
     return str((await _in_child(user, "export", stored, source))["text"])
 
 
 async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
-    """Loads a file from the web UI.
+    """Parses the text of a stack file from the web UI's editor, in a sandboxed child process.
 
     Raises:
         StackFileError: the file is not valid, or needs other files or variables.
-        ResourceExhausted: it needs too much time or memory.
+        ResourceExhausted: parsing needs too much time or memory.
     """
     result = await _in_child(user, "load", stored, text)
     if "problems" in result:
@@ -65,13 +75,22 @@ def _problems(rows: list[Any]) -> tuple[Problem, ...]:
 
 
 def _exception_name(traceback: bytes) -> bytes:
-    """Reads the last line of Python's traceback, which is all that a crash leaves. The message may quote the file."""
+    """Returns the exception's class name from the traceback of a crashed child process.
+
+    The traceback is all that a crash leaves. Its message is left out, because it may quote the stack file.
+    """
     last_line = traceback.rstrip().rpartition(b"\n")[2]
     return last_line.partition(b":")[0]
 
 
 async def _in_child(user: str, job: str, stored: StackSpec, text: str) -> Any:
-    """Runs a job. A user has one at a time, so that nobody can take all the permits."""
+    """Runs a ``load`` or ``export`` job in a new `file_worker` process, and returns its JSON result.
+
+    Each user runs one job at a time, so that no user can take all the shared slots.
+
+    Raises:
+        ResourceExhausted: the job exceeded its time or memory limit.
+    """
     own = _semaphores.setdefault(user, asyncio.Semaphore())
     shared = _semaphores.setdefault(None, asyncio.Semaphore(defaults.WEB_UI_FILE_JOBS))
     async with own, shared:

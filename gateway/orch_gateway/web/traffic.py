@@ -1,4 +1,7 @@
-"""The requests of routes, for the web UI: the current ones from the leader, and their history from the nodes."""
+"""The web UI's calls for request statistics of routes.
+
+The current figures come from the leader, and their history from the ingress nodes.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,14 @@ def _counts(traffic: Traffic) -> Json:
 
 
 def _revisions(snapshot: Snapshot, route: RouteTraffic) -> list[Json]:
-    """Returns the revisions that have requests now or tasks that run, newest first."""
+    """Returns a route's request counts for each revision of its service, newest first.
+
+    Only revisions that currently get requests or have tasks on a node are included.
+    """
     service = snapshot.services[route.service_id]
     tasks = snapshot.tasks_by_service[route.service_id]
     tags = {task.spec_version: image_tag(task.spec.container.image) for task in tasks}
-    if len(set(tags.values())) == 1:  # they would not tell the revisions apart
+    if len(set(tags.values())) == 1:  # identical tags would not tell the revisions apart
         tags.clear()
     live = {task.spec_version for task in tasks if is_on_node(task)}
     roles = {service.spec_version: "canary" if has_canary(service) else "current"}
@@ -52,7 +58,7 @@ async def _read(feed: Feed, object_id: str, _span_ms: int, _wait_ms: int) -> Jso
 
 
 async def _traffic(call: Call) -> AsyncGenerator[Json | str]:
-    """Follows the routes of a service or a stack."""
+    """Periodically yields the request and error counts for each route of a service or stack."""
     async for answer in poll(call.feed, _read, call.text("id")):
         yield answer
 
@@ -67,7 +73,7 @@ async def _read_overview(feed: Feed, _id: str, _span_ms: int, _wait_ms: int) -> 
 
 
 async def _overview(call: Call) -> AsyncGenerator[Json | str]:
-    """Follows the rates of all services."""
+    """Periodically yields the requests and errors per second of every service that has routes."""
     async for answer in poll(call.feed, _read_overview):
         yield answer
 
@@ -99,7 +105,7 @@ async def _read_chart(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -
 
 
 async def _chart(call: Call) -> AsyncGenerator[Json | str]:
-    """Follows the history of a service's requests."""
+    """Periodically yields a service's history of requests, errors and response times, for its chart."""
     service_id = await visible_id(call, "service")
     async for answer in poll(call.feed, _read_chart, service_id, chart_span_ms(call), asks_all=True):
         yield answer

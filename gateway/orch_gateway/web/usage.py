@@ -1,4 +1,7 @@
-"""CPU and memory for the web UI. Nodes are asked only while a page listens, and once for all pages of a feed."""
+"""The web UI's calls for the CPU, memory and disk usage of nodes, stacks, services and tasks.
+
+The nodes are polled only while a browser tab wants the figures, and only once for all tabs of a feed.
+"""
 
 from __future__ import annotations
 
@@ -22,26 +25,31 @@ from orch_proto.types_pb2 import FAILURE_REASON_OOM, FailureReason
 from orch_support.clock import now_unix_ms
 
 _PERIOD_MS: Final = defaults.USAGE_FINE_STEP_MS
-#: A round starts this long after the nodes have sampled.
+#: Each polling round starts this long after the nodes have taken their samples.
 _LAG_MS: Final = 1100
-#: How long a slow node may hold up a page's first figures, and later ones.
+#: How long to wait for slow nodes: briefly for a tab's first figures, and longer for later ones.
 _FIRST_WAIT_MS: Final = 300
 _WAIT_MS: Final = 2000
 _LANES: Final = 10
 _LINES: Final = 200
 CHART_STEPS: Final = 180
 _HOUR_MS: Final = 3_600_000
-#: The chart of a young object starts with two such periods, and grows by one at a time.
+#: The chart of a new object spans at least two of these periods, and grows by one period at a time.
 _GROWTH_MS: Final = 300_000
 
-#: Takes the feed, an object's ID, the period and the wait for slow nodes.
+#: A function that reads figures. It takes the feed, an object's ID, the time span and the timeout for slow nodes, both
+#: in ms.
 _Reader = Callable[[Feed, str, int, int], Awaitable[Json]]
 
 
 async def poll(
     feed: Feed, reader: _Reader, object_id: str = "", span_ms: int = 0, *, asks_all: bool = False
 ) -> AsyncGenerator[Json | str]:
-    """Yields what a reader returns in each round. If it asks all nodes, the rounds of a large cluster are longer."""
+    """Calls `reader` once per polling round, and yields each result as JSON. Tabs share the results.
+
+    An `OrchError` is yielded as an ``error`` object, and polling continues. Set `asks_all` if the reader queries all
+    nodes, which makes the rounds longer in a large cluster.
+    """
 
     async def read(wait_ms: int) -> tuple[str, bool]:
         try:
@@ -57,7 +65,7 @@ async def poll(
         key = (reader, object_id, span_ms, wait_ms)
         answer, is_complete = await feed.reads.result(key, round_number, partial(read, wait_ms))
         yield answer
-        # If the short first wait has missed a node, the longer one follows at once.
+        # If a node missed the short first timeout, read again at once with the longer timeout.
         if is_complete or wait_ms == _WAIT_MS:
             next_round_ms = (round_number + 1) * period_ms + _LAG_MS + 1
             await asyncio.sleep(min(next_round_ms - now_unix_ms(), period_ms) / 1000)
@@ -120,7 +128,10 @@ def _chart(usage: Usage, lines: list[Json]) -> Json:
 
 
 def within_life(span_ms: int, item: Node | Service | Stack | None) -> int:
-    """Shortens a chart's period for a young object, whose curves would otherwise huddle at the right edge."""
+    """Returns a chart's time span, shortened to about the age of an object that was created recently.
+
+    Otherwise its curves would be squeezed against the chart's right edge.
+    """
     age_ms = now_unix_ms() - (item.meta.created_at_unix_ms if item else 0)
     return min(span_ms, max(age_ms // _GROWTH_MS + 1, 2) * _GROWTH_MS)
 
@@ -150,7 +161,11 @@ async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> 
 
 
 async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -> Json:
-    """Returns a line for each task. A lane is a slot, or the node of a global task. Those with failures come first."""
+    """Returns the data for a service's usage chart, with a CPU and memory line for each task.
+
+    Tasks are grouped into *lanes*: one for each slot, or for each node of a global service. Only a few lanes are shown,
+    and those with the most failures come first.
+    """
     span_ms = within_life(span_ms, feed.snapshot().services.get(service_id))
     failures: Counter[int | str] = Counter()
     for task in feed.snapshot().tasks_by_service.get(service_id, ()):
@@ -176,7 +191,7 @@ def _lane(curve: UsageCurve) -> int | str:
 def _task_line(curve: UsageCurve) -> Json:
     about, cpu = curve.about, curve.cpu_peak
     if about.failure and cpu and not cpu[-1]:
-        cpu = cpu[:-1]  # the step of its end may have no reading
+        cpu = cpu[:-1]  # the step in which the task failed may have no reading
     failure = "out of memory" if about.failure == FAILURE_REASON_OOM else enum_word(FailureReason, about.failure)
     return _line(about.first_step, cpu, curve.memory, task=about.task_id, slot=about.slot) | {
         "node": curve.node_id,
@@ -187,14 +202,18 @@ def _task_line(curve: UsageCurve) -> Json:
 
 
 def chart_span_ms(call: Call) -> int:
-    """Returns the period of the chart that a call asks for."""
+    """Returns the time span, in milliseconds, of the chart that a call asks for with `hours`."""
     if (hours := call.integer("hours")) not in (1, 6, 24):
         raise InvalidArgument("invalid request", "a chart shows 1, 6 or 24 hours")
     return hours * _HOUR_MS
 
 
 async def visible_id(call: Call, kind: str) -> str:
-    """Returns the call's ID of a node, a stack or a service. Raises `NotFound` unless the user sees that object."""
+    """Returns the call's `id` argument, after checking that the user can see that node, stack or service.
+
+    Raises:
+        NotFound: the user's feed has no such object.
+    """
     snapshot = await call.feed.wait_loaded()
     known = {"node": snapshot.nodes, "stack": snapshot.stacks, "service": snapshot.services_and_containers}
     if (object_id := call.text("id")) not in known[kind]:

@@ -1,4 +1,7 @@
-"""Lists the copies of volumes for a page. No watch covers them, so the pages of a feed share a periodic listing."""
+"""The web UI's calls that list the copies of volumes on the nodes.
+
+Volumes cannot be watched, so the nodes are polled, and the browser tabs of a feed share the result.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,10 @@ async def _list(client: Client, node: str, *, sizes: bool = False) -> list[Json]
 
 
 def _occasion(snapshot: Snapshot) -> object:
-    """Returns a value that changes whenever the nodes should be asked again."""
+    """Returns a cache key for the list of volumes, which changes when the nodes should be asked again.
+
+    That is when a node goes up or down, when a task with a volume changes state, and periodically.
+    """
     task_states = {
         (task.id, task.status.state)
         for service_id, service in snapshot.services.items()
@@ -56,7 +62,10 @@ def _occasion(snapshot: Snapshot) -> object:
 
 
 async def _volumes(call: Call) -> AsyncGenerator[Json]:
-    """Yields the record at once, and then what the nodes list whenever that changes."""
+    """Yields the copies of volumes: at once from the manager's records, and then as the nodes list them.
+
+    The nodes' list is yielded again whenever it changes.
+    """
     node = call.text("node")
     feed = call.feed
     sent = None

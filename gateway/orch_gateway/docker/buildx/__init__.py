@@ -1,1 +1,4 @@
-"""Answers buildx, and therefore plain ``docker build``, with orch's own builder (decision 107)."""
+"""Serves BuildKit's gRPC protocol to buildx, and runs the builds with orch's own builder.
+
+Plain ``docker build`` uses buildx too. See decision 107.
+"""

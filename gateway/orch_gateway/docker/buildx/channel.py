@@ -1,6 +1,9 @@
-"""Makes gRPC calls to a client that serves them on the connection which it has opened.
+"""A minimal gRPC client for calling buildx back over the connection that buildx has opened.
 
-It uses h2 instead of grpcio, because a build context has several messages for each file. See decision 107.
+On that connection the roles are reversed: buildx is the gRPC server, and offers the build's files and secrets. This
+module uses h2 instead of grpcio for speed, because a build context takes several messages for each file. See decision
+107.
+
 Source: gRPC over HTTP2 (PROTOCOL-HTTP2.md in gRPC's repository).
 """
 
@@ -26,31 +29,34 @@ from h2.settings import SettingCodes
 from orch_gateway.docker.buildx.tunnels import Tunnel, until_first_ends
 
 _Response = TypeVar("_Response", bound=Message)
-#: Precedes each message: whether it is compressed, and its size.
+#: The header of each gRPC message: a compression flag and the message's size in bytes.
 _PREFIX: Final = struct.Struct(">?I")
-#: The largest message of buildx is a secret of 500 KiB.
+#: The size limit for a received message. The largest that buildx sends is a secret of 500 KiB.
 _MESSAGE_BYTES_MAX: Final = 1 << 20
-#: How much the client may send on a call before anyone reads it.
+#: The flow control window of each call: how much buildx may send before the gateway reads it.
 _CALL_WINDOW_BYTES: Final = 512 * 1024
-#: A call that nobody reads must not hold up the others.
+#: The flow control window of the whole connection. It is large so that an unread call cannot block other calls.
 _CONNECTION_WINDOW_BYTES: Final = 1 << 30
-#: How much is parsed in one iteration of the event loop. It may consist of thousands of empty frames.
+#: How much input is parsed in one iteration of the event loop. Even this may be thousands of empty frames.
 _BYTES_PER_ITERATION: Final = 32 * 1024
 _FRAME_HEADER_BYTES: Final = 9
 _FRAME_BYTES_MAX: Final = 16 * 1024
 _SETTINGS: Final = 4
-#: h2 keeps a stream for each, for as long as the client does not acknowledge the setting that forbids them.
+#: A frame type that is refused, because h2 keeps a stream for each PUSH_PROMISE frame until the peer acknowledges the
+#: setting that forbids them.
 _PUSH_PROMISE: Final = 5
 _CONTINUATION: Final = 9
-#: For the whole connection. Go's gRPC sends new settings whenever it raises its window, which it does a few times.
+#: The limit on all SETTINGS frames of a connection. Go's gRPC sends one each time it raises its window, which it does a
+#: few times.
 _SETTINGS_BYTES_MAX: Final = 2048
-#: With its first frame, a block of headers may have 64 KiB. The errors of buildx carry a stack trace.
+#: The limit on consecutive CONTINUATION frames. With the first frame, it allows 64 KiB of headers, which is needed
+#: because the errors of buildx carry a stack trace.
 _CONTINUATIONS_MAX: Final = 3
 _CODES: Final = {str(code.value[0]).encode(): code for code in grpc.StatusCode}
 
 
 class CallFailed(Exception):  # noqa: N818
-    """The client has ended a call with an error, has disconnected, or has violated the protocol."""
+    """A call to buildx has failed: buildx returned an error, disconnected or violated the protocol."""
 
     def __init__(self, details: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> None:
         super().__init__(details or code.name)
@@ -58,14 +64,21 @@ class CallFailed(Exception):  # noqa: N818
 
 
 class _PlainEncoder(hpack.Encoder):
-    """Leaves out the Huffman code, which takes hpack quadratic time. The client chooses the length of some values."""
+    """An HPACK header encoder that does not use Huffman coding.
+
+    hpack's Huffman encoder takes quadratic time, and the client controls the length of some header values.
+    """
 
     def encode(self, headers: Any, huffman: bool = False) -> bytes:  # noqa: FBT001, FBT002 -- hpack's signature
         return super().encode(headers, huffman)
 
 
 class _FrameLimits:
-    """Refuses the frames that h2 would buffer, keep or work on without a limit. See RFC 9113, section 4.1."""
+    """Rejects incoming HTTP/2 frames that could make h2 use unbounded memory or CPU time.
+
+    These are oversized frames, PUSH_PROMISE frames, and floods of SETTINGS or CONTINUATION frames. The frame format is
+    in RFC 9113, section 4.1.
+    """
 
     def __init__(self) -> None:
         self._header = b""
@@ -74,7 +87,7 @@ class _FrameLimits:
         self._continuations = 0
 
     def check(self, data: bytes) -> None:
-        """Takes the next bytes of the connection, or raises `ProtocolError`."""
+        """Checks the frame headers in the next bytes received, and raises `ProtocolError` on a violation."""
         position = self._payload_left_bytes
         while position < len(data):
             missing_bytes = _FRAME_HEADER_BYTES - len(self._header)
@@ -98,7 +111,10 @@ class _FrameLimits:
 
 
 class Channel:
-    """An HTTP/2 connection over a tunnel. Calls make progress while `run` runs."""
+    """A gRPC client channel to buildx: an HTTP/2 connection over a `Tunnel`.
+
+    Its calls make progress only while `run` is running.
+    """
 
     def __init__(self, tunnel: Tunnel) -> None:
         self._tunnel = tunnel
@@ -113,12 +129,12 @@ class Channel:
         self.calls: dict[int, Call[Any]] = {}
         #: Set when the connection may have something to send.
         self.has_output = asyncio.Event()
-        #: Cleared while the client is slow to read.
+        #: Cleared while a write to the tunnel is blocked because buildx reads slowly. It provides backpressure.
         self.is_drained = asyncio.Event()
         self._is_closed = False
 
     async def run(self) -> None:
-        """Returns when the client disconnects or violates HTTP/2, and fails the calls that are left."""
+        """Sends and receives frames until buildx disconnects or violates HTTP/2, then fails all open calls."""
         self.has_output.set()
         try:
             await until_first_ends(self._send(), self._receive())
@@ -129,7 +145,10 @@ class Channel:
                 call.end(CallFailed("it has disconnected"))
 
     def call(self, method: str, response: type[_Response], metadata: Sequence[tuple[str, str]] = ()) -> Call[_Response]:
-        """Starts a call, which the caller must close. If it cannot start, reading it says why."""
+        """Starts a gRPC call to buildx and returns it. The caller must close the call.
+
+        If the call cannot start, the error is raised later, by `Call.read`.
+        """
         headers = [(":method", "POST"), (":scheme", "http"), (":path", method), (":authority", "localhost")]
         headers += [("te", "trailers"), ("content-type", "application/grpc"), *metadata]
         call = Call(self, self.connection.get_next_available_stream_id(), response)
@@ -163,7 +182,8 @@ class Channel:
                         self._dispatch(event)
                     self.has_output.set()
                     await asyncio.sleep(0)
-                    await self.is_drained.wait()  # or the answers to its pings would pile up
+                    # Stop reading while writes are blocked, or the replies to the peer's pings would pile up.
+                    await self.is_drained.wait()
 
     def _dispatch(self, event: events.Event) -> None:
         if isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
@@ -174,11 +194,11 @@ class Channel:
 
 
 class Call(Generic[_Response]):
-    """A call with a stream of messages in each direction. One task may read it while another writes."""
+    """One bidirectional streaming gRPC call to buildx. One asyncio task may read while another writes."""
 
     def __init__(self, channel: Channel, stream_id: int, response: type[_Response]) -> None:
         self.stream_id = stream_id
-        #: Set when the client may have made room for more.
+        #: Set when the flow control window may have grown, so that a blocked `write` can try again.
         self.may_send = asyncio.Event()
         self._channel = channel
         self._response = response
@@ -190,19 +210,29 @@ class Call(Generic[_Response]):
         self._failure: CallFailed | None = None
 
     async def read(self) -> _Response | None:
-        """Returns the next message, or None if the call has succeeded. Raises `CallFailed` otherwise."""
+        """Waits for the next message from buildx, and returns None once the call has ended successfully.
+
+        Raises:
+            CallFailed: the call has failed, or the message is malformed, compressed or too large.
+        """
         while (message := self._take_message()) is None:
             if self._failure:
                 raise self._failure
             if self._has_ended:
                 return None
-            self._acknowledge()  # only now, so that a call holds at most one message and one window
+            # Reopen the window only when the reader needs more, so that a call buffers at most one message plus one
+            # window.
+            self._acknowledge()
             self._has_news.clear()
             await self._has_news.wait()
         return message
 
     async def write(self, *messages: Message, is_last: bool = False) -> None:
-        """Sends messages, and waits if the client is slow. If the call has ended, `read` says why."""
+        """Sends messages to buildx, and waits whenever flow control requires it.
+
+        `is_last` closes the sending side afterwards. If the call has ended, the messages are dropped silently, and
+        `read` reports why.
+        """
         encoded = [message.SerializeToString() for message in messages]
         data = b"".join(_PREFIX.pack(False, len(each)) + each for each in encoded)  # noqa: FBT003 -- a field
         connection = self._channel.connection
@@ -221,12 +251,12 @@ class Call(Generic[_Response]):
                     await self.may_send.wait()
 
     def close(self) -> None:
-        """Ends the call, and drops what has not been read."""
+        """Cancels the call if it is still running, and discards unread messages."""
         self.end(CallFailed("the call was cancelled", grpc.StatusCode.CANCELLED))
         self._received.clear()
 
     def receive(self, event: events.Event) -> None:
-        """Takes an event of this call's stream."""
+        """Handles an h2 event on this call's stream: data, headers, the end of the stream or a reset."""
         match event:
             case events.DataReceived():
                 self._received += event.data
@@ -242,14 +272,17 @@ class Call(Generic[_Response]):
                 self.end(CallFailed("it has ended the transfer"))
 
     def end(self, failure: CallFailed | None) -> None:
-        """Frees the stream. The first outcome counts, and `read` gives it after the messages that have arrived."""
+        """Ends the call with an error, or successfully if `failure` is None, and frees its HTTP/2 stream.
+
+        Only the first outcome counts. `read` reports it after the messages that have already arrived.
+        """
         if self._has_ended:
             return
         self._has_ended, self._failure = True, failure
         self._has_news.set()
         self.may_send.set()
         if self._channel.calls.pop(self.stream_id, None):
-            with suppress(ProtocolError):  # both sides have closed it already
+            with suppress(ProtocolError):  # raised if both sides have already closed the stream
                 self._channel.connection.reset_stream(self.stream_id, ErrorCodes.CANCEL)
             self._acknowledge()
 

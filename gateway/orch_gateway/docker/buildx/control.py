@@ -1,4 +1,4 @@
-"""The gRPC methods that buildx calls on one connection."""
+"""Implements the gRPC methods of BuildKit's Control and LLBBridge services that buildx calls."""
 
 from __future__ import annotations
 
@@ -33,18 +33,19 @@ _FRONTEND_CAPS: Final = (
 )  # fmt: skip
 _LLB_CAPS: Final = (
     "exporter.multiple",
-    # buildx would otherwise drop these caches silently, instead of having them refused.
+    # Announced so that orch can refuse these cache types with an error. Otherwise buildx would drop them silently.
     "cache.gha", "cache.s3",
-    # It describes a URL context with these, to look for a policy file in it.
+    # buildx needs these capabilities to describe a URL context, in which it looks for a policy file.
     "constraints", "platform", "meta.description", "file.base", "source.http", "source.git", "source.git.fullurl",
     "source.git.httpauth", "source.git.keepgitdir", "source.git.knownsshhosts", "source.git.mountsshsock",
     "source.git.subdir",
 )  # fmt: skip
-#: Only with this label does buildx allow several platforms and --cache-to, and leave the push to the builder.
+#: A worker label that buildx requires before it allows several platforms and --cache-to, and before it leaves the push
+#: to the builder.
 _SNAPSHOTTER_LABEL: Final = "org.mobyproject.buildkit.worker.snapshotter"
 _HOST_GATEWAY_LABEL: Final = "org.mobyproject.buildkit.worker.moby.host-gateway-ip"
 _CACHE_RECORD: Final = "orch-build"
-#: A request that consists of tiny fields grows about this much when it is parsed.
+#: Estimates a request's memory use from its size: one that consists of tiny fields grows this much when parsed.
 _PARSED_SIZE_FACTOR: Final = 32
 _ERROR_CHARACTERS: Final = 4000
 
@@ -53,22 +54,25 @@ _Context = grpc.aio.ServicerContext[bytes, Any]
 
 @dataclass(frozen=True, slots=True)
 class _Method:
-    #: Takes the request and the context. It returns the response, or writes a stream of them.
+    #: The handler, which takes the request and the gRPC context. It returns the response, or writes a stream of them.
     serve: Callable[[Any, _Context], Awaitable[Any]]
-    #: None for a method that reads a stream.
+    #: The request's message class, or None if the handler reads a stream of requests itself.
     request: Any = buildkit.Empty
     role: UserRole = UserRole.READ
 
 
 class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs are generic
-    """Serves one connection with the rights of its client. `pushed` comes from `BuildxClient.noting_pushes`."""
+    """Handles the gRPC calls on one buildx connection, with the rights of the connected user.
+
+    `pushed` is where the connection's builds record their pushes. It comes from `BuildxClient.noting_pushes`.
+    """
 
     def __init__(self, backend: Backend, client: BuildxClient, pushed: Repeats) -> None:
         self._pushed = pushed
         self._backend = backend
         self._client = client
         self._workers: buildkit.ListWorkersResponse | None = None
-        #: A job lasts as long as one of its calls.
+        #: The jobs by ID. They are held weakly, so a job lives only while one of its calls is running.
         self._jobs = WeakValueDictionary[str, Job]()
         self._methods = {
             f"{_CONTROL}ListWorkers": _Method(self._list_workers),
@@ -85,7 +89,11 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         }
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
-        """Treats every method as a stream, so that gRPC reads no request before the call is admitted."""
+        """Returns the handler for an incoming gRPC call.
+
+        Every method is treated as a bidirectional stream, so that gRPC reads no request before the call has passed the
+        limits and the role check.
+        """
         name = handler_call_details.method
 
         async def serve(_requests: object, context: _Context) -> None:
@@ -103,7 +111,8 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
             with self._client.limits.calls.reserving(1):
                 await self._call(self._methods[name], context)
         except OrchError as error:
-            return grpc.StatusCode.UNKNOWN, str(error)  # buildx prints any other code in front of the message
+            # With any code other than UNKNOWN, buildx prints the code in front of the message.
+            return grpc.StatusCode.UNKNOWN, str(error)
         except grpc.aio.BaseError:  # the client has disconnected
             return grpc.StatusCode.CANCELLED, ""
         except Exception as error:
@@ -114,7 +123,7 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
     async def _call(self, method: _Method, context: _Context) -> None:
         try:
             require_role(self._backend.principal, method.role, "changing images or the build cache")
-        except PermissionDenied:  # the manager records the other denials
+        except PermissionDenied:  # The manager never sees this call, so the gateway must record the denial.
             await self._backend.report_denial("POST", "/build", Denial.ROLE)
             raise
         if method.request is None:
@@ -170,15 +179,23 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         return await self._job_of(context).build(request)
 
     async def _evaluate(self, _request: object, _context: _Context) -> buildkit.Empty:
-        """BuildKit builds lazily, but here the image exists already."""
+        """Answers ``Evaluate`` without doing anything, because orch has already built the image.
+
+        BuildKit builds lazily, and needs this call to start the work.
+        """
         return buildkit.Empty()
 
     async def _stat_file(self, request: buildkit.StatFileRequest, context: _Context) -> None:
-        """Since 0.31, buildx looks into every URL context for a policy, and builds only if that is "not found"."""
+        """Answers ``StatFile``, which asks about a file in a remote context, always with an error.
+
+        Since 0.31, buildx looks for a policy file in every URL context, and builds only if the answer is "not found".
+        Any other path is taken for a remote bake file, which is not supported.
+        """
         if request.path.endswith(".rego"):
             raise NotFound(f"{request.path} not found", "orch does not read policies from a URL")
         refusal = unsupported("a remote bake file")
-        if request.path.endswith("docker-bake.hcl"):  # bake tries its default names, and hides their errors
+        # bake tries its default file names and hides the errors, so also show the refusal as a warning.
+        if request.path.endswith("docker-bake.hcl"):
             await self._job_of(context).progress.warn(str(refusal))
         raise refusal
 
@@ -187,13 +204,13 @@ class Control(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stu
         return buildkit.Empty()
 
     async def _session(self, _request: None, context: _Context) -> None:
-        """Carries the session that the targets of bake and Compose share."""
+        """Runs a buildx session that is tunnelled through this call. Bake and Compose targets share it."""
 
         async def read() -> bytes:
             data = await context.read()
             try:
                 return buildkit.BytesMessage.FromString(data).data
-            except (DecodeError, TypeError):  # the end of the stream is not bytes
+            except (DecodeError, TypeError):  # at the end of the stream, `data` is not bytes
                 return b""
 
         async def write(data: bytes) -> None:

@@ -1,4 +1,8 @@
-"""A job of buildx: it opens one, follows its progress, has the Dockerfile built, and then returns the outcome."""
+"""Tracks a buildx job, which is one build that is spread over several gRPC calls.
+
+buildx opens the job (``Control.Solve``), follows its progress (``Status``), asks for the Dockerfile to be built
+(``LLBBridge.Solve``), and finally reports the outcome (``Return``).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from orch_support.clock import now_unix_ms
 
 
 class Job:
-    """The state that the calls of one job share. They arrive in any order."""
+    """One build of buildx: the state that its gRPC calls share. The calls may arrive in any order."""
 
     def __init__(self, backend: Backend, client: BuildxClient, pushed: Repeats) -> None:
         self._pushed = pushed
@@ -43,7 +47,7 @@ class Job:
         return bool(self._request.exporter or self._request.exporters)
 
     async def solve(self, request: buildkit.SolveRequest) -> buildkit.SolveResponse:
-        """Opens the job, and returns its outcome once the client has ended it."""
+        """Opens the job, waits until buildx ends it, and returns the built image's digests and names."""
         if self._opened.is_set():
             raise AlreadyExists("cannot open a job", "its ID is in use")
         self._request = request
@@ -54,7 +58,8 @@ class Job:
         try:
             await self._returned.wait()
             async with waiting_for("it to read the progress"):
-                await self._followed.wait()  # a later call would find no job, and wait for one
+                # A ``Status`` call that came after the job's end would not find the job, and would wait for it.
+                await self._followed.wait()
         finally:
             self.progress.close()
         if self._error:
@@ -64,27 +69,29 @@ class Job:
         return buildkit.SolveResponse(exporter_response=self._response)
 
     def follow(self) -> AsyncIterator[buildkit.StatusResponse]:
-        """Yields the progress."""
+        """Returns the job's progress updates, and records that buildx has started to read them."""
         self._followed.set()
         return self.progress.updates()
 
     async def end(self, request: buildkit.ReturnRequest) -> None:
-        """Takes the client's result."""
+        """Ends the job when buildx calls ``Return``, and records the error that buildx reports, if any."""
         await self._wait_until_open()
         if request.HasField("error"):
             self._error = request.error.message or "buildx has reported an error"
         self._returned.set()
 
     async def build(self, request: buildkit.FrontendSolveRequest) -> buildkit.FrontendSolveResponse:
-        """Builds the Dockerfile, and puts the image wherever the job wants it."""
+        """Builds the job's Dockerfile with orch's builder, and tags or pushes the image as requested."""
         await self._wait_until_open()
-        if not request.frontend:  # a graph for `StatFile`, which needs no result
+        # Without a frontend, this is a build graph for `StatFile`, which needs no real result.
+        if not request.frontend:
             return buildkit.FrontendSolveResponse(result=_result("scratch"))
         build = translate(self._request, request)
         if self._has_started:
             raise AlreadyExists("cannot build the image", "its job has a build already")
         self._has_started = True
-        if len(build.platforms) > 1 and not build.push:  # bake pushes no base that the command does not name
+        # This can happen with --push too: bake does not push a base target unless the command names it.
+        if len(build.platforms) > 1 and not build.push:
             what = f"cannot build for {', '.join(build.platforms)} without pushing"
             why = "a node stores an image for one platform only, even as the base of another target"
             advice = "add --push; for a base, give it a tag and name it too: docker buildx bake --push BASE TARGET"
@@ -109,7 +116,8 @@ class Job:
         return buildkit.FrontendSolveResponse(result=_result(reference))
 
     def _expect_repeats(self, build: Build) -> None:
-        # No request has the version of buildx, but only those that leave the push to the daemon send this option.
+        # Only an old buildx repeats the push. No request carries its version, but only the versions that leave the push
+        # to the daemon send this option.
         if not any("prefer-image-digest" in exporter.attrs for exporter in self._request.exporters):
             for name in map(tagged_name, build.tags):
                 self._pushed["push", name] = self._pushed["inspect", name] = now_unix_ms()
@@ -135,12 +143,15 @@ class Job:
             await self._opened.wait()
 
     def _runs_anywhere(self, build: Build) -> bool:
-        """Returns whether the names will be only in the registry, so that it does not matter which node builds."""
+        """Returns whether any node may run the build, because the image is only tagged in a registry."""
         return build.push and bool(build.platforms or self._backend.principal.team)
 
 
 def _result(reference: str) -> buildkit.Result:
-    """Describes an image. buildx checks the graph, and passes the metadata to the targets that depend on this one."""
+    """Returns a BuildKit result whose build graph consists only of the image `reference`.
+
+    buildx validates the graph, and passes the metadata on to the targets that depend on this target.
+    """
     image = buildkit.Op(source=buildkit.SourceOp(identifier=IMAGE + reference)).SerializeToString()
     digest = f"sha256:{hashlib.sha256(image).hexdigest()}"
     last = buildkit.Op(inputs=[buildkit.Input(digest=digest)]).SerializeToString()

@@ -1,4 +1,4 @@
-"""Limits what one client of buildx can make the gateway hold."""
+"""Limits the calls, memory, builds and waiting time that one buildx client can cost the gateway."""
 
 from __future__ import annotations
 
@@ -11,25 +11,28 @@ from orch_proto import defaults
 
 
 class Budget:
-    """An amount that the builds of a client share. `why` and `advice` explain that it is used up."""
+    """A fixed amount of a resource, such as memory or open calls, that one client's builds share.
+
+    `why` and `advice` go into the error that is raised when the budget is exhausted.
+    """
 
     def __init__(self, amount: int, why: str, advice: str) -> None:
         self._left = amount
         self._error = ("cannot serve buildx", why, advice)
 
     def take(self, amount: int) -> None:
-        """Takes a part, or raises `ResourceExhausted`."""
+        """Takes `amount` from the budget, or raises `ResourceExhausted` if too little is left."""
         if amount > self._left:
             raise ResourceExhausted(*self._error)
         self._left -= amount
 
     def give_back(self, amount: int) -> None:
-        """Returns what was taken."""
+        """Adds an amount that was taken earlier back to the budget."""
         self._left += amount
 
     @contextmanager
     def reserving(self, amount: int) -> Iterator[None]:
-        """Takes a part during the block."""
+        """Takes `amount` from the budget for the duration of the block, or raises `ResourceExhausted`."""
         self.take(amount)
         try:
             yield
@@ -38,7 +41,7 @@ class Budget:
 
 
 class ClientLimits:
-    """The limits that all connections of a client share."""
+    """The limits on open calls, memory and concurrent builds that one client's connections share."""
 
     def __init__(self) -> None:
         self.calls = Budget(
@@ -56,7 +59,10 @@ class ClientLimits:
 
 @asynccontextmanager
 async def waiting_for(what: str) -> AsyncIterator[None]:
-    """Raises `Unavailable` if the client keeps the block waiting for too long."""
+    """Puts a timeout on a block that waits for buildx, and raises `Unavailable` when it expires.
+
+    `what` names the awaited thing in the error message.
+    """
     try:
         async with asyncio.timeout(defaults.BUILDX_SILENCE_MS / 1000):
             yield

@@ -1,4 +1,7 @@
-"""Translates the requests of buildx into a `Build`, and refuses by name what it cannot translate."""
+"""Translates the build requests of buildx into orch's `Build`.
+
+An option that cannot be translated is refused with an error that names it.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from orch_model.builds.spec import IMAGE, is_remote
 from orch_proto import defaults
 from orch_proto.buildkit_pb2 import CacheOptionsEntry, Exporter, FrontendSolveRequest, SolveRequest
 
-#: The metadata that buildx passes from a target to the targets that use it as a context.
+#: The key of the metadata that buildx passes from a target to the targets that use it as a context.
 IMAGE_CONFIG: Final = "containerimage.config"
-#: Starts the value of a context that is a directory of the client.
+#: The prefix of a context's value if the context is a directory on the client.
 LOCAL: Final = "local:"
-#: Starts the URL of a context that is the client's standard input.
+#: The prefix of a context's URL if the context comes from the client's standard input.
 UPLOAD: Final = "http://buildkit-session/"
 USE_BUILDKIT: Final = 'leave it out; only an admin can build with it: see "Use BuildKit" in orch\'s guides'
 
@@ -25,7 +28,7 @@ _OPTIONS: Final = {
     "add-hosts", "cache-imports", "context", "dockerfilekey", "filename", "force-network-mode", "frontend.caps",
     "image-resolve-mode", "no-cache", "platform", "shm-size", "target", "ulimit",
 }  # fmt: skip
-#: BuildKit uses ``vcs:`` only for provenance.
+#: The prefixes of accepted options. ``vcs:`` options are ignored, since BuildKit uses them only for provenance.
 _OPTION_PREFIXES: Final = (
     "build-arg:",
     "context:",
@@ -35,23 +38,25 @@ _OPTION_PREFIXES: Final = (
     "sharedkey:",
     "vcs:",
 )
-#: Compose 2 adds ``load``, which only repeats the type of the output.
+#: The accepted attributes of an output. Compose 2 adds ``load``, which only repeats the output's type.
 _EXPORTER_OPTIONS: Final = {"load", "name", "push", "prefer-image-digest", "unpack"}
 _ENTITLEMENTS: Final = {"network.host", "security.insecure"}
-#: What users write for the options that have another name in the protocol.
+#: Maps an option's name in the protocol to what users write for it, for error messages.
 _FLAGS: Final = {"requestid": "--check or --call", "multi-platform": "BUILDKIT_MULTI_PLATFORM"}
 
 
 def unsupported(what: str) -> Unimplemented:
-    """Returns the error for something that only BuildKit can do."""
+    """Returns the error that refuses a feature which BuildKit has and orch's builder lacks."""
     return Unimplemented(f"cannot build with {what}", "orch's builder does not support it", USE_BUILDKIT)
 
 
 def translate(job: SolveRequest, request: FrontendSolveRequest) -> Build:
-    """Returns the build that a job and its request for the frontend describe.
+    """Converts the two requests with which buildx describes a build into a `Build`.
+
+    `job` has the outputs, caches and entitlements, and `request` has the options for the Dockerfile frontend.
 
     Raises:
-        Unimplemented: they use something that orch's builder cannot do.
+        Unimplemented: the requests use a feature that orch's builder does not support.
         InvalidArgument: a value is malformed.
     """
     options = request.frontend_opt
@@ -96,7 +101,7 @@ def _refuse_unknown(job: SolveRequest, request: FrontendSolveRequest) -> None:
         raise unsupported("BUILDKIT_SYNTAX")
     if request.frontend != "dockerfile.v0":
         raise unsupported(f"the frontend {request.frontend}")
-    # For an archive or a URL, buildx offers to check a policy even if it has none.
+    # For an archive or a URL, buildx offers a policy check even if it has no policy file.
     has_policy_file = job.source_policy_session and "context" not in request.frontend_opt
     if job.HasField("source_policy") or has_policy_file or job.proxy_network:
         raise unsupported("a source policy")
@@ -109,7 +114,10 @@ def _refuse_unknown(job: SolveRequest, request: FrontendSolveRequest) -> None:
 
 
 def _image_exporters(job: SolveRequest) -> list[Exporter]:
-    """Returns the outputs, all of which put the image on the node."""
+    """Returns the job's outputs, and refuses any that do not store the image in the daemon.
+
+    Unknown output options are refused too, as are outputs that push only some of the image's names.
+    """
     exporters = [*job.exporters]
     if job.exporter and not exporters:
         exporters = [Exporter(type=job.exporter, attrs=job.exporter_attrs)]
@@ -125,7 +133,7 @@ def _image_exporters(job: SolveRequest) -> list[Exporter]:
 
 
 def _pushes(exporter: Exporter) -> bool:
-    """Go's spellings of true count, and so does the bare word."""
+    """Returns whether an output has ``push`` set, either bare or to one of Go's spellings of true."""
     return exporter.attrs.get("push", "false").lower() in ("", "1", "t", "true")
 
 
@@ -142,7 +150,7 @@ def _caches(flag: str, entries: Iterable[CacheOptionsEntry]) -> list[str]:
 def _named_context(value: str, options: Mapping[str, str]) -> str:
     if value.startswith((IMAGE, LOCAL)):
         return value
-    # The result of another target comes with the metadata that the gateway has given it.
+    # The context is another target's image. Its reference is in the metadata that the gateway returned for it.
     if value.startswith("input:") and (metadata := options.get(value.replace("input:", "input-metadata:", 1))):
         return f"{IMAGE}{json.loads(base64.b64decode(json.loads(metadata)[IMAGE_CONFIG]))['reference']}"
     return _url(value)

@@ -1,4 +1,4 @@
-"""Turns the events of a build into the vertices that buildx displays."""
+"""Turns the events of a build into BuildKit's progress updates, in which each step is a *vertex*."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from orch_proto import defaults
 from orch_proto.buildkit_pb2 import StatusResponse, Vertex, VertexLog
 
 _STDOUT: Final = 1
-#: The most text in one queued update. Output is split, and names are cut.
+#: The maximum amount of text in one queued update. Longer output is split, and longer names are truncated.
 _TEXT_BYTES: Final = 2048
 
 
 class JobProgress:
-    """The progress of one job. A client that reads slowly slows its build down."""
+    """A bounded queue of one build's progress updates, which buildx reads with its ``Status`` call.
+
+    When the queue is full, the build waits, so a client that reads slowly slows down its own build.
+    """
 
     def __init__(self) -> None:
         self._updates = asyncio.Queue[StatusResponse](defaults.BUILDX_QUEUED_EVENTS)
@@ -28,7 +31,7 @@ class JobProgress:
         self._running: dict[Hashable, Vertex] = {}
 
     async def report(self, event: BuildEvent) -> None:
-        """Shows an event of the builder."""
+        """Queues the progress update for an event from orch's builder."""
         match event.kind:
             case BuildEventKind.STARTED:
                 await self.start(event.step, event.text)
@@ -44,29 +47,29 @@ class JobProgress:
                 await self._note(event.text)
 
     async def warn(self, text: str) -> None:
-        """Shows a warning."""
+        """Adds a warning to the progress that buildx displays."""
         await self._note(f"WARNING: {text}")
 
     async def start(self, key: Hashable, name: str) -> None:
-        """Shows that a step has started. `key` identifies it until it is complete."""
+        """Reports to buildx that a build step has started. Pass the same `key` to `complete` later."""
         self._running[key] = _new_vertex(name)
         await self._put(StatusResponse(vertexes=[self._running[key]]))
 
     async def complete(self, key: Hashable, *, cached: bool = False, error: str = "") -> None:
-        """Shows that a step has ended, if it has started."""
+        """Reports to buildx that the build step `key` has ended. Does nothing if it is not running."""
         if key in self._running:
             vertex = self._running.pop(key)
             vertex.MergeFrom(Vertex(completed=_now(), cached=cached, error=_label(error)))
             await self._put(StatusResponse(vertexes=[vertex]))
 
     def close(self) -> None:
-        """Ends `updates` after what is queued."""
+        """Makes `updates` finish once it has yielded everything that is queued."""
         self._is_closed = True
         if self._updates.empty():
             self._updates.put_nowait(StatusResponse())  # wakes the reader
 
     async def updates(self) -> AsyncIterator[StatusResponse]:
-        """Yields what has happened since the previous message."""
+        """Yields progress messages until `close` is called. Each merges all updates that were queued."""
         while not (self._is_closed and self._updates.empty()):
             merged = await self._updates.get()
             while not self._updates.empty():
@@ -104,5 +107,5 @@ def _label(text: str) -> str:
 
 
 def _encoded(text: str) -> bytes:
-    """Protobuf refuses the surrogates of a path that is not UTF-8."""
+    """Encodes text as UTF-8, replacing the surrogates of non-UTF-8 paths, which protobuf rejects."""
     return text.encode(errors="replace")

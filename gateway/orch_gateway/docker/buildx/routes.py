@@ -1,7 +1,7 @@
-"""``POST /grpc`` and ``POST /session``, which turn a connection into gRPC.
+"""``POST /grpc`` and ``POST /session``: the endpoints that upgrade a buildx connection to gRPC.
 
-Every role may open them, and each call checks the role. If ``/grpc`` failed, buildx would hide the reason and start
-BuildKit in a container instead.
+Every role may open them, and each gRPC call checks the role instead. If ``/grpc`` failed, buildx would hide the reason
+and start BuildKit in a container.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from orch_gateway.docker.streams import FrameKind, HijackedConnection, hijack
 
 
 async def open_control(request: ApiRequest) -> web.StreamResponse:
-    """Takes a connection on which buildx asks for builds."""
+    """Upgrades the connection to gRPC, and serves the build requests that buildx sends on it."""
     client = buildx_client(request)
     with client.noting_pushes() as pushed:
         handlers = [Control(request.backend, client, pushed)]
@@ -32,7 +32,7 @@ async def open_control(request: ApiRequest) -> web.StreamResponse:
 
 
 async def open_session(request: ApiRequest) -> web.StreamResponse:
-    """Takes a connection on which buildx serves its files and credentials."""
+    """Upgrades the connection to a session, on which buildx serves files and credentials to builds."""
     client = buildx_client(request)
 
     async def serve(connection: HijackedConnection) -> None:

@@ -1,4 +1,4 @@
-"""Calls the services that buildx offers during a build: its files, secrets, logins and SSH agents."""
+"""Calls the gRPC services that buildx offers during a build, for files, secrets, logins and SSH agents."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from orch_model.images.registries import DEFAULT_REGISTRY
 from orch_proto import buildkit_pb2 as buildkit
 from orch_proto.node_pb2 import RegistryLogin
 
-#: Each is a header, and all are encoded in one iteration of the event loop.
+#: The limit on paths and ignore patterns in one transfer. Each is sent as a header, and all of them are encoded in one
+#: iteration of the event loop.
 _PATTERNS_MAX: Final = 10_000
 _ABSENT: Final = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNIMPLEMENTED)
 
 
 @contextmanager
 def client_errors(what: str) -> Iterator[None]:
-    """Turns the failure of a call to the client into an `OrchError`."""
+    """Turns a `CallFailed` in the block into an `OrchError` that says buildx did not deliver `what`."""
     try:
         yield
     except CallFailed as error:
@@ -33,11 +34,11 @@ def client_errors(what: str) -> Iterator[None]:
 
 
 class BuildxSession:
-    """A channel back to the client.
+    """Fetches a build's files, secrets, registry logins and SSH agents from buildx.
 
     Args:
-        channel: reaches the client's services.
-        shared_key: names the client's machine and the directory of its context, or is empty.
+        channel: the gRPC channel to the services that buildx offers.
+        shared_key: buildx's identifier for the client's machine and context directory, or "".
     """
 
     def __init__(self, channel: Channel, shared_key: str) -> None:
@@ -47,7 +48,9 @@ class BuildxSession:
     def diff_copy(
         self, directory: str, *, paths: Sequence[str] = (), excluded: Sequence[str] = ()
     ) -> Call[buildkit.Packet]:
-        """Starts the transfer of a directory, or of some paths in it. The client resolves links in those paths.
+        """Asks buildx to send a directory, or only some paths in it, and returns the streaming call.
+
+        buildx resolves the symlinks in `paths`, and leaves out files that match the patterns in `excluded`.
 
         Raises:
             InvalidArgument: there are too many paths and patterns.
@@ -62,7 +65,7 @@ class BuildxSession:
         return self._channel.call("/moby.filesync.v1.FileSync/DiffCopy", buildkit.Packet, metadata)
 
     async def upload(self, url: str) -> AsyncGenerator[bytes]:
-        """Yields the client's standard input, which it has offered under a URL. It can be read only once."""
+        """Yields the chunks of buildx's standard input, which it offers under `url`. Works only once."""
         metadata = [("urlpath", quote_plus(urlsplit(url).path, safe="/"))]
         with closing(self._channel.call("/moby.upload.v1.Upload/Pull", buildkit.BytesMessage, metadata)) as call:
             while True:
@@ -74,13 +77,13 @@ class BuildxSession:
                 yield message.data
 
     async def secret(self, name: str) -> bytes | None:
-        """Returns a secret, if the client has it."""
+        """Returns the value of a build secret, or None if buildx has no secret with this name."""
         method, request = "/moby.buildkit.secrets.v1.Secrets/GetSecret", buildkit.GetSecretRequest(id=name)
         response = await self._ask(f"the secret {name}", method, request, buildkit.GetSecretResponse)
         return None if response is None else bytes(response.data)
 
     async def login(self, registry: str) -> RegistryLogin | None:
-        """Returns the client's credentials for a registry, if it has any."""
+        """Returns buildx's credentials for a registry, or None if it has none."""
         request = buildkit.CredentialsRequest(host="registry-1.docker.io" if registry == DEFAULT_REGISTRY else registry)
         method = "/moby.filesync.v1.Auth/Credentials"
         response = await self._ask(f"the login for {registry}", method, request, buildkit.CredentialsResponse)
@@ -91,13 +94,13 @@ class BuildxSession:
         return RegistryLogin(registry=registry, identity_token=response.secret)
 
     async def has_agent(self, name: str) -> bool:
-        """Returns whether the client forwards an SSH agent."""
+        """Returns whether buildx forwards an SSH agent with this name."""
         method, request = "/moby.sshforward.v1.SSH/CheckAgent", buildkit.CheckAgentRequest(id=name)
-        absent = (*_ABSENT, grpc.StatusCode.UNKNOWN)  # its answer if it has only other agents
+        absent = (*_ABSENT, grpc.StatusCode.UNKNOWN)  # buildx answers UNKNOWN if it only has other agents
         return await self._ask(f"the SSH agent {name}", method, request, buildkit.Empty, absent) is not None
 
     async def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
-        """Sends requests to an SSH agent, and yields its answers."""
+        """Forwards requests to one of the client's SSH agents, and yields the agent's replies."""
         metadata = [("buildkit.ssh.id", quote_plus(name))]
         call = self._channel.call("/moby.sshforward.v1.SSH/ForwardAgent", buildkit.BytesMessage, metadata)
 
@@ -117,7 +120,10 @@ class BuildxSession:
     async def _ask(
         self, what: str, method: str, request: Message, response: Any, absent: Sequence[grpc.StatusCode] = _ABSENT
     ) -> Any:
-        """Returns the response, or None if the client lacks what it is asked for."""
+        """Makes a unary gRPC call to buildx and returns the response.
+
+        Returns None if the call fails with one of the codes in `absent`, which mean that buildx lacks the item.
+        """
         with client_errors(what), closing(self._channel.call(method, response)) as call:
             try:
                 async with waiting_for(what):

@@ -1,4 +1,4 @@
-"""The build source that asks buildx. It never reads the gateway's own machine."""
+"""The `BuildSource` that fetches a build's inputs from buildx. It never reads the gateway's own files."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ from orch_model.builds.session import DOCKERFILE_BYTES_MAX, IGNORE_BYTES_MAX
 from orch_model.builds.spec import decode_dockerfile
 from orch_proto.node_pb2 import RegistryLogin
 
-#: The client's names for the directories of the main context and the Dockerfile.
+#: The names under which buildx offers the main context's directory and the Dockerfile's directory.
 _CONTEXT, _DOCKERFILE = "context", "dockerfile"
 
 
 class BuildxSource(BuildSource):
-    """What buildx has for one build. The caller must close it.
+    """Supplies a build with its Dockerfile, contexts, secrets and logins by fetching them from buildx.
+
+    The caller must close it.
 
     Args:
-        build: the translated request.
-        options: the request's options, which say where the files are.
-        session: the job's own session.
-        find_session: returns a session by ID. Targets that have the same directory share a further one.
+        build: the translated build request.
+        options: the request's frontend options, which say where the files are.
+        session: the buildx session of this build's job.
+        find_session: returns a session by ID. Targets that use the same directory share an additional session.
         user: the client's name.
-        budget: pays for the listings.
-        progress: shows the transfers.
+        budget: the client's memory budget, which directory listings are charged to.
+        progress: receives a progress step for each transfer.
     """
 
     has_credentials = True
@@ -62,7 +64,10 @@ class BuildxSource(BuildSource):
             transfer.close()
 
     async def dockerfile(self) -> tuple[str, str] | None:
-        """Reads the Dockerfile, unless it is in an archive or behind a URL."""
+        """Fetches the Dockerfile from buildx, and returns its name and text.
+
+        Returns None if the Dockerfile is inside an archive or a URL context.
+        """
         if "context" in self._options and "dockerfilekey" not in self._options:
             return None
         name = self._build.dockerfile
@@ -75,7 +80,11 @@ class BuildxSource(BuildSource):
             raise InvalidArgument(f"cannot build with {name}", *error.args) from error
 
     async def listing(self, context: str, paths: Sequence[str] | None) -> BuildListing | None:
-        """Lists a directory of the client, and keeps the transfer open for `files`."""
+        """Lists the files of a build context on the client, and keeps the transfer open for `files`.
+
+        `context` is the name of a named context, or "" for the main context. `paths` restricts the listing, unless it
+        is None. Returns None if the context is not a directory on the client.
+        """
         location = self._build.named[context] if context else self._options.get("context", LOCAL + _CONTEXT)
         if not location.startswith(LOCAL):
             return None
@@ -87,10 +96,10 @@ class BuildxSource(BuildSource):
         if ignored is None:
             ignored = await self._read_file(directory, ".dockerignore", IGNORE_BYTES_MAX)
         session = await self._session_of(directory)
-        if paths is not None and not paths:  # without any path, buildx would list everything
+        if paths is not None and not paths:  # given no paths at all, buildx would list everything
             paths = [".dockerignore"]
         call = session.diff_copy(directory, paths=paths or (), excluded=_patterns(ignored or b""))
-        if context in self._transfers:  # from an attempt that has not asked for files
+        if context in self._transfers:  # left over from an earlier attempt that never asked for files
             self._transfers[context].close()
         transfer = self._transfers[context] = DirectoryTransfer(call, f"the {what}", self._budget)
         await transfer.read_listing()
@@ -98,7 +107,7 @@ class BuildxSource(BuildSource):
         return BuildListing(transfer.entries, key.partition(":")[0], self._owner(context))
 
     async def files(self, context: str, positions: Sequence[int]) -> AsyncGenerator[bytes]:
-        """Yields files, and ends the context's transfer."""
+        """Yields the content of the files at `positions` in a context's listing, then ends the transfer."""
         with closing(self._transfers[context]) as transfer:
             async with aclosing(transfer.files(positions)) as chunks:
                 async for chunk in chunks:
@@ -106,15 +115,18 @@ class BuildxSource(BuildSource):
         await self._progress.complete(context)
 
     def archive(self) -> AsyncGenerator[bytes]:
-        """Yields the client's standard input."""
+        """Yields the context archive that the client reads from its standard input."""
         return self._session.upload(self._options["context"])
 
     async def secret(self, name: str) -> bytes | None:
-        """Returns a secret of ``--secret``."""
+        """Returns a secret that was passed with ``--secret``, or None if there is no such secret."""
         return await self._session.secret(name)
 
     async def login(self, registry: str) -> RegistryLogin | None:
-        """Returns a login of ``docker login``. A broken credential helper does not keep public images from use."""
+        """Returns the client's ``docker login`` credentials for a registry, or None.
+
+        If the client's credential helper fails, that is only a warning, so that public images can still be pulled.
+        """
         try:
             return await self._session.login(registry)
         except FailedPrecondition as error:
@@ -122,18 +134,18 @@ class BuildxSource(BuildSource):
             return None
 
     async def has_agent(self, name: str) -> bool:
-        """Returns whether ``--ssh`` has named an agent."""
+        """Returns whether an SSH agent with this name was passed with ``--ssh``."""
         return await self._session.has_agent(name)
 
     def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
-        """Connects to an agent of ``--ssh``."""
+        """Forwards requests to an SSH agent that was passed with ``--ssh``, and yields its replies."""
         return self._session.agent(name, requests)
 
     def _owner(self, context: str) -> str:
-        """Returns the key under which the node caches a context.
+        """Returns the key under which the node caches a build context, or "" if buildx sent no shared key.
 
-        The client's key has only the last part of the directory's path. The image's name tells ``a/src`` from
-        ``b/src``, whose files could agree in size and mtime.
+        buildx's shared key contains only the last component of the directory's path. The image's name is added to tell
+        ``a/src`` from ``b/src``, whose files could have the same size and mtime.
         """
         if not self._session.shared_key:
             return ""
@@ -149,7 +161,7 @@ class BuildxSource(BuildSource):
         call = (await self._session_of(directory)).diff_copy(directory, paths=[path])
         with closing(DirectoryTransfer(call, path, self._budget)) as transfer:
             await transfer.read_listing()
-            # The listing has the file, or else the links that lead to it and their target.
+            # The listing contains the file itself, or the symlinks that lead to it followed by their target.
             files = [position for position, entry in enumerate(transfer.entries) if stat.S_ISREG(entry[1])]
             is_directory = any(entry[0] == path and stat.S_ISDIR(entry[1]) for entry in transfer.entries)
             if not files or is_directory:
@@ -165,7 +177,7 @@ class BuildxSource(BuildSource):
 
 
 def _patterns(ignore_file: bytes) -> list[str]:
-    """Returns the lines of a ``.dockerignore`` in the form that the client matches against relative paths."""
+    """Parses a ``.dockerignore`` into normalised patterns, which buildx matches against relative paths."""
     patterns = []
     for line in ignore_file.decode("utf-8-sig", "replace").splitlines():
         text = line.strip()

@@ -23,21 +23,23 @@ _DIRECTORY: Final = 1 << 31
 _LINK: Final = 1 << 27
 _SPECIAL: Final = 1 << 26 | 1 << 25 | 1 << 24 | 1 << 21 | 1 << 19
 _MODE_BITS: Final = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}
-#: The client queues 128 requests, and then stops reading.
+#: How many files are requested at once. buildx queues 128 requests, and then stops reading.
 _BATCH_FILES: Final = 100
-#: How much content is collected before it is passed on.
+#: How much file content is collected before it is passed on to the builder.
 _READY_BYTES: Final = 256 * 1024
-#: What Python needs for an entry or a chunk, apart from its text.
+#: The estimated memory overhead in Python of one listing entry or chunk, not counting its data.
 _OBJECT_BYTES: Final = 256
 
 
 class DirectoryTransfer:
-    """One transfer. The caller must close it.
+    """Receives one directory from buildx: first its listing, and then the content of selected files.
+
+    The caller must close it.
 
     Args:
         call: the result of `BuildxSession.diff_copy`.
-        what: the directory's name in messages.
-        budget: pays for the listing.
+        what: the directory's name in error messages.
+        budget: the client's memory budget, which the listing is charged to.
     """
 
     def __init__(self, call: Call[Packet], what: str, budget: Budget) -> None:
@@ -45,13 +47,13 @@ class DirectoryTransfer:
         self._what = what
         self._budget = budget
         self._taken_bytes = 0
-        #: In the format of `BuildListing`.
+        #: The directory's listing, in the format of `BuildListing`.
         self.entries: list[list[Any]] = []
-        #: The client's number for each entry. It also counts the special files, which are left out.
+        #: buildx's ID for each of `entries`. The IDs also count special files, which `entries` leaves out.
         self._ids: list[int] = []
 
     async def read_listing(self) -> None:
-        """Fills `entries`."""
+        """Receives the directory's listing from buildx, and stores it in `entries`."""
         newest_ns = time.time_ns() - RECENT_CHANGE_NS
         for first in range(0, ENTRIES_MAX + 1, _BATCH_FILES):
             async with self._exchanging():
@@ -66,14 +68,17 @@ class DirectoryTransfer:
 
     def _add(self, number: int, file: Stat, newest_ns: int) -> None:
         entry = _entry(file, newest_ns)
-        size_bytes = _OBJECT_BYTES + 2 * len(json.dumps(entry))  # the request holds copies
+        size_bytes = _OBJECT_BYTES + 2 * len(json.dumps(entry))  # doubled, since the build request holds copies
         self._budget.take(size_bytes)
         self._taken_bytes += size_bytes
         self.entries.append(entry)
         self._ids.append(number)
 
     async def files(self, positions: Sequence[int]) -> AsyncGenerator[bytes]:
-        """Yields the content of files in order, with an empty chunk after each, and ends the transfer."""
+        """Yields the content of the files at `positions` in `entries`, in order, then ends the transfer.
+
+        An empty chunk marks the end of each file.
+        """
         for batch in self._batches(positions):
             async with self._exchanging():
                 await self._call.write(*(Packet(type=Packet.PACKET_REQ, id=number) for number in batch))
@@ -89,14 +94,18 @@ class DirectoryTransfer:
             await self._read(Packet.PACKET_FIN)
 
     def close(self) -> None:
-        """Ends the call and frees the listing."""
+        """Ends the gRPC call, and gives the listing's memory back to the budget."""
         self._call.close()
         self._budget.give_back(self._taken_bytes)
         self._taken_bytes = 0
         self.entries, self._ids = [], []
 
     def _batches(self, positions: Sequence[int]) -> Iterator[list[int]]:
-        """Groups files so that those that may arrive early fit the buffer. The first of a batch is never early."""
+        """Splits the files at `positions` into batches to request together, and yields each batch's IDs.
+
+        buildx sends the files of a batch concurrently, so those that arrive out of order must fit in a buffer. The
+        first file of a batch is never buffered, and may have any size.
+        """
         batch: list[int] = []
         size_bytes = 0
         for position in positions:
@@ -112,7 +121,10 @@ class DirectoryTransfer:
 
     @asynccontextmanager
     async def _exchanging(self) -> AsyncIterator[None]:
-        """Guards several reads or writes. Guarding each would cost as much as the message itself."""
+        """Applies the timeout and error translation to a block of several reads from or writes to buildx.
+
+        Wrapping each message separately would cost as much as handling the message.
+        """
         with client_errors(self._what):
             async with waiting_for(self._what):
                 yield
@@ -128,11 +140,14 @@ class DirectoryTransfer:
 
 
 class _OrderedChunks:
-    """Sorts the content of a batch. The client sends several files at once, but the builder takes one at a time."""
+    """Puts the chunks of a batch of files back in order.
+
+    buildx sends several files at once, but the builder reads one file at a time.
+    """
 
     def __init__(self, batch: Sequence[int], what: str) -> None:
         self._what = what
-        #: The chunks that have come early, for each file that is not complete. The first file is the current one.
+        #: The buffered chunks of each unfinished file, by ID. The first key is the file that is being passed on.
         self._early: dict[int, list[bytes]] = {number: [] for number in batch}
         self._early_bytes = 0
         self._ready: list[bytes] = []

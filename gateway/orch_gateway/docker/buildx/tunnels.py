@@ -1,4 +1,7 @@
-"""Serves gRPC on a client's connection. grpcio cannot adopt one, so the bytes are copied to a private socket."""
+"""Serves gRPC on a connection that a client has upgraded from HTTP.
+
+grpcio cannot take over an existing connection, so the bytes are proxied to a server on a private Unix socket.
+"""
 
 from __future__ import annotations
 
@@ -17,28 +20,29 @@ from orch_support.cancellation import first_error_group
 
 _READ_BYTES: Final = 256 * 1024
 _SERVER_OPTIONS: Final = (
-    # gRPC buffers this much of each stream before anyone reads it. By default it raises the amount without a limit.
+    # Limits how much gRPC buffers for each unread stream. By default it raises that amount without a limit.
     ("grpc.http2.lookahead_bytes", defaults.BUILDX_MESSAGE_BYTES),
     ("grpc.http2.bdp_probe", 0),
     ("grpc.max_receive_message_length", defaults.BUILDX_MESSAGE_BYTES),
-    ("grpc.max_concurrent_streams", 2 * defaults.BUILDX_CALLS),  # so that a client meets the limit that has a message
+    # Higher than orch's own limit on calls, so that a client hits the limit that has a helpful error message.
+    ("grpc.max_concurrent_streams", 2 * defaults.BUILDX_CALLS),
     ("grpc.http2.max_ping_strikes", 0),  # Go's gRPC sends a ping whenever it receives data
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Tunnel:
-    """A byte stream to a client."""
+    """A bidirectional byte stream between the gateway and buildx."""
 
-    #: Returns no bytes at the end.
+    #: Returns the next bytes, or b"" at the end of the stream.
     read: Callable[[], Awaitable[bytes]]
     write: Callable[[bytes], Awaitable[None]]
 
 
 async def serve(tunnel: Tunnel, handlers: Sequence[grpc.GenericRpcHandler[Any, Any]], run_dir: Path) -> None:
-    """Answers the client's calls until it disconnects, and then cancels those that are left.
+    """Runs a gRPC server for one tunnel until the client disconnects, then cancels the open calls.
 
-    The private socket is in `run_dir`, and exists only until it is connected.
+    The server's private socket is in `run_dir`, and exists only until the tunnel is connected to it.
     """
     server = grpc.aio.server(handlers=handlers, options=_SERVER_OPTIONS)
     try:
@@ -52,7 +56,7 @@ async def serve(tunnel: Tunnel, handlers: Sequence[grpc.GenericRpcHandler[Any, A
 
 
 async def copy(tunnel: Tunnel, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Copies in both directions until either side closes."""
+    """Copies bytes between a tunnel and a socket, in both directions, until either side closes."""
 
     async def write(data: bytes) -> None:
         writer.write(data)
@@ -69,7 +73,7 @@ async def copy(tunnel: Tunnel, reader: asyncio.StreamReader, writer: asyncio.Str
 
 
 async def until_first_ends(*directions: Coroutine[Any, Any, None]) -> None:
-    """Runs both directions of a connection, until one of them returns or loses the connection."""
+    """Runs coroutines concurrently until one returns or loses its connection, then cancels the rest."""
     with suppress(ConnectionError):
         async with first_error_group() as group:
             tasks = [group.create_task(direction) for direction in directions]

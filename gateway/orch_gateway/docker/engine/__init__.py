@@ -1,1 +1,1 @@
-"""Endpoints for the objects of one node: containers, images and volumes."""
+"""The Docker API's endpoints for the objects of one node: containers, images, builds and volumes."""

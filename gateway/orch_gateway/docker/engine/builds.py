@@ -1,4 +1,7 @@
-"""``POST /build``: Docker's classic build, on this node's builder. buildx takes another way: see `buildx`."""
+"""``POST /build``: runs Docker's classic build on this node's builder.
+
+buildx does not use this endpoint. See the `buildx` package.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +82,7 @@ def _read_build(request: ApiRequest) -> Build:
 
 
 def _json(request: ApiRequest, name: str) -> Document:
-    """Returns a document whose only field is a query parameter that holds JSON."""
+    """Parses the JSON in the query parameter `name`, and returns a `Document` with it as the only field."""
     try:
         return Document({name: json.loads(request.text(name) or "null")})
     except (ValueError, RecursionError) as error:
@@ -87,7 +90,10 @@ def _json(request: ApiRequest, name: str) -> Document:
 
 
 class _RequestSource(BuildSource):
-    """The archive and the logins that a request carries. Only the builder looks into the archive."""
+    """Supplies a classic build with the context archive and registry logins from its HTTP request.
+
+    The archive is passed on unread: only the builder looks into it.
+    """
 
     def __init__(self, request: ApiRequest) -> None:
         self._body = request.http.content
@@ -103,7 +109,7 @@ class _RequestSource(BuildSource):
 
 
 async def _events(request: ApiRequest, build: Build) -> AsyncGenerator[BuildEvent | BuildResult]:
-    """Yields the events of a build, and then its result. Closing stops the build."""
+    """Runs a build on this node, and yields its events and then its result. Closing stops the build."""
     events: asyncio.Queue[BuildEvent | None] = asyncio.Queue(1)
 
     async def run() -> BuildResult:
@@ -128,7 +134,10 @@ async def _events(request: ApiRequest, build: Build) -> AsyncGenerator[BuildEven
 
 
 async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | None]:
-    """Yields Docker's messages. A failure before the first event becomes the status of the response."""
+    """Runs a build, and yields its progress as the JSON messages that Docker's clients expect.
+
+    Nothing is yielded before the first event, so an earlier failure still determines the response's HTTP status.
+    """
     is_quiet = request.flag("q")
     ignored = [name for name in _IGNORED.split() if request.flag(name)]
     warnings = [f"[Warning] the option {name} has no effect on orch's builder\n" for name in ignored]
@@ -146,7 +155,8 @@ async def _messages(request: ApiRequest, build: Build) -> AsyncGenerator[Json | 
                     while buffered and not is_quiet:
                         yield {"stream": buffered.popleft()}
     except OrchError:
-        if has_started:  # Otherwise a line would send the headers, and the error could not set the status.
+        # Before the first event, a line would send the headers, and the error could no longer set the status.
+        if has_started:
             for line in buffered:
                 yield {"stream": line}
         raise

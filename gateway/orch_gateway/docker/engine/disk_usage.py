@@ -58,7 +58,7 @@ async def _containers(request: ApiRequest, sizes: ContainerSizes) -> list[Json]:
 
 
 def _build_cache(usage: DiskUsage) -> list[Json]:
-    """Returns the whole cache as one record."""
+    """Returns Docker's list of build cache records: one for the whole cache, or none if it is empty."""
     record = {
         "ID": "orch-build",
         "Type": "regular",

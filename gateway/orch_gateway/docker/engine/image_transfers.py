@@ -1,4 +1,7 @@
-"""Talks to registries, and moves images to and from this node."""
+"""The endpoints that move images to and from this node: pull, push, load, save and import.
+
+This module also checks registry logins, and looks up images in their registries.
+"""
 
 from __future__ import annotations
 
@@ -42,15 +45,19 @@ _NO_MANIFEST: Final[Json] = {
     "Descriptor": {"mediaType": "application/octet-stream", "digest": NO_MANIFEST_DIGEST, "size": 0},
     "Platforms": [],
 }
-#: Byte counts are dropped while a slow client has this many reports to read. Messages are a few per layer.
+#: The backlog of progress reports at which byte counts are dropped for a slow client. Text messages are never dropped,
+#: since there are only a few per layer.
 _PENDING_REPORTS: Final = 256
-#: For display only: clients redraw the lines with the same ID in place. Nodes report a layer's status only as text,
-#: in the form that Docker prints.
+#: Splits a layer's status line into ID and status, so that clients can redraw each layer's line in place. Nodes report
+#: the status only as text, in the form that Docker prints. The result is used only for display.
 _LAYER_LINE: Final = re.compile(r"(?P<id>[0-9a-f]{12}): (?P<status>[A-Z].*)")
 
 
 async def check_login(request: ApiRequest) -> web.Response:
-    """Checks credentials with their registry. The client stores them, and the cluster does not."""
+    """Serves ``docker login``: checks the credentials with their registry.
+
+    Only the client stores the credentials. The cluster does not.
+    """
     auth = await request.document()
     host = registry_at(auth.text("serveraddress"))
     login = parse_login(auth, host)
@@ -61,10 +68,13 @@ async def check_login(request: ApiRequest) -> web.Response:
 
 
 async def inspect_distribution(request: ApiRequest) -> web.Response:
-    """Returns an image's digest and platforms in its registry, with which clients pin a service's image."""
+    """Looks up an image's digest and platforms in its registry.
+
+    Clients use the digest to pin a service's image. An image that exists only in the cluster gets a placeholder digest.
+    """
     name = request.reference
     node_id = await request.backend.node_id()
-    # No official image may replace the user's own, such as web:1.
+    # Do not ask Docker Hub about a local image such as web:1, or an official image of that name would replace it.
     if "/" not in repository_of(name) and await _is_local_only(request, name, node_id):
         return web.json_response(_NO_MANIFEST)
     login = header_login(request, name)
@@ -83,7 +93,10 @@ async def inspect_distribution(request: ApiRequest) -> web.Response:
 
 
 async def _is_local_only(request: ApiRequest, name: str, node_id: str = "") -> bool:
-    """Returns whether an image was built or loaded, on one node or on any, and has never been in its registry."""
+    """Returns whether an image was built or loaded locally, and never pulled from or pushed to its registry.
+
+    It looks on the node `node_id`, or on all nodes if that is empty.
+    """
     with suppress(OrchError):
         found = await request.backend.client.images.inspect(name, node=node_id)
         references = (reference for each in found for reference in each.image.references)
@@ -92,7 +105,7 @@ async def _is_local_only(request: ApiRequest, name: str, node_id: str = "") -> b
 
 
 async def create_image(request: ApiRequest) -> web.StreamResponse:
-    """Pulls an image, or imports a root file system from the body."""
+    """Serves ``docker pull``, or ``docker import`` with a root file system in the request's body."""
     if name := request.text("fromImage"):
         return await stream_json(request, _pull(request, with_tag(name, request.text("tag"))))
     if not request.text("fromSrc"):
@@ -122,7 +135,8 @@ async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
         request.backend.client.images.pull, name, login=login, platform=request.text("platform"), node=node_id
     )
     async with aclosing(_progress(pull)) as messages:
-        # The first message precedes the registry's response. Holding it back lets a missing image be a 404.
+        # The first message is produced before the registry answers. Hold it back until the second arrives, so that a
+        # missing image can still be a 404.
         for message in (await anext(messages), await anext(messages)):
             yield message
         async for message in messages:
@@ -132,7 +146,7 @@ async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
 
 
 async def push_image(request: ApiRequest) -> web.StreamResponse:
-    """Pushes one tag, or all tags of a repository."""
+    """Pushes one tag of an image from this node to its registry, or all tags if none is given."""
     reference = with_tag(request.reference, request.text("tag"))
     if await _is_repeated_by_buildx(request, reference):
         return web.json_response({"status": f"the build has pushed {reference} already"})
@@ -151,7 +165,10 @@ async def push_image(request: ApiRequest) -> web.StreamResponse:
 
 
 async def _is_repeated_by_buildx(request: ApiRequest, reference: str) -> bool:
-    """Returns whether a push only repeats that of a build. It does not if an image has got the name since."""
+    """Returns whether a push request comes from an old buildx whose build has already pushed the image.
+
+    If an image on this node has been tagged with that name since the build, the push is a real one.
+    """
     pushed_at_ms = 0 if _is_repository(reference) else buildx_client(request).take_repeat("push", reference)
     if not pushed_at_ms:
         return False
@@ -165,7 +182,10 @@ async def _is_repeated_by_buildx(request: ApiRequest, reference: str) -> bool:
 async def _progress(
     transfer: Callable[..., Coroutine[Any, Any, calls.ManifestDescriptor | None]], tag: str = ""
 ) -> AsyncGenerator[Json]:
-    """Runs a pull, or the push of `tag`, and yields Docker's progress messages."""
+    """Runs a pull or a push, and yields its progress as Docker's JSON messages.
+
+    `tag` is the tag that is being pushed, which the last message of a push names.
+    """
     reports: asyncio.Queue[TransferProgress | None] = asyncio.Queue()
 
     def report(progress: TransferProgress) -> None:
@@ -196,7 +216,10 @@ def _progress_message(progress: TransferProgress) -> Json:
 
 
 async def load_images(request: ApiRequest) -> web.StreamResponse:
-    """Loads the images in an archive. The response is chunked, because docker-py otherwise expects one object."""
+    """Serves ``docker load``: loads the images from the archive in the request's body onto this node.
+
+    The response is chunked, because docker-py otherwise expects a single JSON object.
+    """
     return await stream_json(request, _load(request))
 
 
@@ -206,7 +229,7 @@ async def _load(request: ApiRequest) -> AsyncGenerator[Json | None]:
     try:
         images = await request.backend.client.images.load(archive, node=await request.backend.node_id())
     except FailedPrecondition:
-        yield None  # SDKs expect the error about a bad archive in the stream.
+        yield None  # Send the headers first, because SDKs expect the error about a bad archive inside the stream.
         raise
     for image in images:
         lines += [f"Loaded image: {tag}\n" for tag in tags_of(image)] or [f"Loaded image ID: {image.id}\n"]
@@ -215,7 +238,7 @@ async def _load(request: ApiRequest) -> AsyncGenerator[Json | None]:
 
 
 async def save_images(request: ApiRequest) -> web.StreamResponse:
-    """Sends an archive of images."""
+    """Serves ``docker save``: sends the requested images of this node as a tar archive."""
     requested = [request.reference] if "id" in request.http.match_info else request.http.query.getall("names", [])
     if not requested:
         raise InvalidArgument("cannot save images", "the parameter names is missing")
@@ -225,7 +248,13 @@ async def save_images(request: ApiRequest) -> web.StreamResponse:
 
 
 async def _local_names(request: ApiRequest, name: str) -> list[str]:
-    """Returns all local tags of a repository, or else the name itself. Raises `NotFound` if there is no image."""
+    """Expands an image name without a tag into all of this node's tags in that repository.
+
+    Any other name is returned alone.
+
+    Raises:
+        NotFound: this node has no such image.
+    """
     if _is_repository(name):
         tags = (tag for image in await node_images(request.backend) for tag in tags_of(image))
         if found := sorted(tag for tag in tags if repository_of(tag) == repository_of(name)):

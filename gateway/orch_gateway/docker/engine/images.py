@@ -32,10 +32,10 @@ async def node_images(backend: Backend) -> list[calls.ImageSummary]:
 
 
 async def find_image(backend: Backend, reference: str) -> calls.ImageInspectResult:
-    """Returns one of this node's images.
+    """Returns the details of an image on this node, by name or ID.
 
     Raises:
-        NotFound: There is none. docker-py recognises the message.
+        NotFound: this node has no such image. The message is Docker's, which docker-py recognises.
     """
     node_id = await backend.node_id()
     try:
@@ -45,7 +45,7 @@ async def find_image(backend: Backend, reference: str) -> calls.ImageInspectResu
 
 
 def with_tag(name: str, tag: str) -> str:
-    """Applies a ``tag`` parameter, which may be empty or a digest, to an image name."""
+    """Returns an image name with its tag replaced by `tag`, which may be a digest. "" changes nothing."""
     if not tag:
         return name
     separator = "@" if ":" in tag else ":"
@@ -53,7 +53,7 @@ def with_tag(name: str, tag: str) -> str:
 
 
 async def list_images(request: ApiRequest) -> web.Response:
-    """Lists the images. A reference filter also hides their other names."""
+    """Lists this node's images. With a ``reference`` filter, only the matching names of each are shown."""
     filters = request.filters(IMAGE_FILTERS)
     images = await select_images(filters, await node_images(request.backend), partial(find_image, request.backend))
     if not filters.values("reference"):
@@ -65,7 +65,10 @@ async def list_images(request: ApiRequest) -> web.Response:
 
 
 async def inspect_image(request: ApiRequest) -> web.Response:
-    """Describes an image."""
+    """Responds with the details of an image on this node.
+
+    An old buildx inspects an image that its build has only pushed to a registry. It gets a stub instead of a 404.
+    """
     try:
         found = await find_image(request.backend, request.reference)
     except NotFound:
@@ -76,7 +79,7 @@ async def inspect_image(request: ApiRequest) -> web.Response:
 
 
 async def image_history(request: ApiRequest) -> web.Response:
-    """Lists the steps that made an image."""
+    """Responds with the build steps of an image, for ``docker history``."""
     found = await find_image(request.backend, request.reference)
     steps = history_documents(json.loads(found.config_json), found.layer_bytes)
     if steps:
@@ -85,7 +88,7 @@ async def image_history(request: ApiRequest) -> web.Response:
 
 
 async def tag_image(request: ApiRequest) -> web.Response:
-    """Gives an image another name."""
+    """Adds a tag to an image on this node."""
     image = (await find_image(request.backend, request.reference)).image
     target = with_tag(request.text("repo"), request.text("tag"))
     await request.backend.client.images.tag(image.id, target, node=image.node_id)
@@ -93,7 +96,7 @@ async def tag_image(request: ApiRequest) -> web.Response:
 
 
 async def remove_image(request: ApiRequest) -> web.Response:
-    """Removes a name, and the image with its last name."""
+    """Serves ``docker rmi``: removes a tag on this node, and deletes the image if that was its last tag."""
     node_id = (await find_image(request.backend, request.reference)).image.node_id
     images = request.backend.client.images
     try:
@@ -104,9 +107,12 @@ async def remove_image(request: ApiRequest) -> web.Response:
 
 
 async def prune_images(request: ApiRequest) -> web.Response:
-    """Removes the images that no task or service needs. A team owns none of those."""
+    """Removes the images on this node that no task or service needs.
+
+    For a team member it removes nothing, because none of those images belongs to a team.
+    """
     filters = request.filters(PRUNE_FILTERS, "dangling")
-    if request.backend.principal.team:  # a denial would fail `docker system prune`
+    if request.backend.principal.team:  # a denial would make `docker system prune` fail
         return web.json_response({"ImagesDeleted": None, "SpaceReclaimed": 0})
     pruned = await request.backend.client.images.prune(
         tagged=filters.flag("dangling") is False, only=filters.prune_filter(), node=await request.backend.node_id()
@@ -119,9 +125,13 @@ def _removals(result: calls.ImageRemoveResult | calls.ImagePruneResult) -> list[
 
 
 async def prune_build_cache(request: ApiRequest) -> web.Response:
-    """Clears the build cache. It cannot be pruned in part, so a request for that removes nothing."""
+    """Clears this node's build cache.
+
+    The cache can only be cleared as a whole, so a request with filters or ``keep-storage`` removes nothing. Nor does a
+    team member's request.
+    """
     freed_bytes = 0
-    # An error would fail `docker system prune --filter`, after it has removed everything else.
+    # A partial prune is not an error, or `docker system prune --filter` would fail after removing everything else.
     is_partial = request.filters(_BUILD_CACHE_FILTERS) or request.integer("keep-storage", 0)
     if not is_partial and not request.backend.principal.team:
         node_id = await request.backend.node_id()

@@ -1,4 +1,4 @@
-"""This node's volumes."""
+"""The ``/volumes`` endpoints, which list, inspect, create, remove and prune this node's volumes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ async def node_volumes(backend: Backend) -> list[LocalVolume]:
 
 
 async def list_volumes(request: ApiRequest) -> web.Response:
-    """Lists the volumes, with a warning for each damaged one."""
+    """Lists this node's volumes, with a warning for each damaged volume."""
     volumes = select_volumes(request.filters(VOLUME_FILTERS), await node_volumes(request.backend))
     warnings = [f"volume {volume.name}: {volume.damage}" for volume in volumes if volume.damage]
     return web.json_response({"Volumes": list(map(volume_document, volumes)), "Warnings": warnings or None})
 
 
 async def inspect_volume(request: ApiRequest) -> web.Response:
-    """Describes a volume."""
+    """Responds with the details of a volume on this node."""
     try:
         (volume,) = await request.backend.client.volumes.inspect(
             request.reference, node=await request.backend.node_id()
@@ -40,7 +40,7 @@ async def inspect_volume(request: ApiRequest) -> web.Response:
 
 
 async def create_volume(request: ApiRequest) -> web.Response:
-    """Creates a volume, or returns the existing one of that name."""
+    """Creates a volume on this node, or responds with the existing volume of that name."""
     body = await request.document()
     if "ClusterVolumeSpec" in body:
         raise body.error("ClusterVolumeSpec", "orch has no CSI plugins; use the local driver, which can mount NFS")
@@ -68,7 +68,10 @@ async def remove_volume(request: ApiRequest) -> web.Response:
 
 
 async def prune_volumes(request: ApiRequest) -> web.Response:
-    """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
+    """Removes this node's unused volumes. It works only on a manager.
+
+    From API 1.42 on, named volumes are removed only with the filter ``all``.
+    """
     filters = request.filters(VOLUME_PRUNE_FILTERS, "all")
     named = filters.flag("all") or request.version < (1, 42)
     only = filters.prune_filter()

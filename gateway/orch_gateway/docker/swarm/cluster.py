@@ -20,7 +20,7 @@ _ALREADY_MEMBER: Final = 'This node is already part of a swarm. Use "docker swar
 
 
 async def inspect_cluster(request: ApiRequest) -> web.Response:
-    """Returns the cluster. The join tokens are empty unless the client is an administrator."""
+    """Responds with the cluster's settings and join tokens. Only an administrator gets the tokens."""
     backend = request.backend
     document = cluster_document(await backend.client.cluster.get())
     is_admin = backend.principal.role is UserRole.ADMIN
@@ -29,7 +29,10 @@ async def inspect_cluster(request: ApiRequest) -> web.Response:
 
 
 async def update_cluster(request: ApiRequest) -> web.Response:
-    """Changes settings, turns autolock on or off, and rotates tokens, the unlock key or the root CA."""
+    """Serves ``docker swarm update``: changes the cluster's settings.
+
+    On request it also turns autolock on or off, and rotates the join tokens, the unlock key or the root CA.
+    """
     handle = request.backend.client.cluster
     what = "cannot update the cluster"
     version = request.integer("version")
@@ -63,12 +66,15 @@ async def update_cluster(request: ApiRequest) -> web.Response:
 
 
 async def unlock_key(request: ApiRequest) -> web.Response:
-    """Returns the unlock key, which is empty while autolock is off."""
+    """Responds with the key that unlocks the managers, which is empty while autolock is off."""
     return web.json_response({"UnlockKey": await request.backend.client.cluster.unlock_key()})
 
 
 async def init(request: ApiRequest) -> web.Response:
-    """Creates a cluster, or with ``ForceNewCluster`` makes this manager the only one. Responds with the node's ID."""
+    """Serves ``docker swarm init``: creates a cluster on this node, and responds with the node's ID.
+
+    On a node that is already in a cluster, ``ForceNewCluster`` makes this manager the only manager.
+    """
     backend = request.backend
     document = await request.document()
     spec = read_cluster_spec(document.child("Spec"), ClusterSpec())
@@ -90,7 +96,7 @@ async def init(request: ApiRequest) -> web.Response:
 
 
 async def join(request: ApiRequest) -> web.Response:
-    """Joins a cluster through the first of the given managers that responds."""
+    """Joins this node to a cluster, through the first of the given managers that responds."""
     backend = request.backend
     document = await request.document()
     if (await backend.node_info()).node_id:
@@ -108,7 +114,7 @@ async def join(request: ApiRequest) -> web.Response:
 
 
 async def leave(request: ApiRequest) -> web.Response:
-    """Leaves the cluster, which stops this node's containers."""
+    """Makes this node leave the cluster, which stops its containers."""
     if (await request.backend.node_info()).state == MEMBERSHIP_STATE_INACTIVE:
         raise Unavailable("This node is not part of a swarm")
     try:
@@ -119,7 +125,7 @@ async def leave(request: ApiRequest) -> web.Response:
 
 
 async def unlock(request: ApiRequest) -> web.Response:
-    """Unlocks this node's manager."""
+    """Serves ``docker swarm unlock``: unlocks this node's manager with the autolock key."""
     key = (await request.document()).text("UnlockKey")
     if request.backend.is_manager:
         raise ApiError(409, "swarm is not locked")

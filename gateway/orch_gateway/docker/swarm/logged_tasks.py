@@ -1,6 +1,7 @@
-"""Remembers the tasks that log streams have named.
+"""Remembers the tasks that appeared in service logs, so that they can be inspected after removal.
 
-``docker service logs`` inspects a task when it prints its first line, and exits if the task has been removed by then.
+``docker service logs`` inspects a task when it prints the task's first line, and exits if the task no longer exists by
+then.
 """
 
 from __future__ import annotations
@@ -18,9 +19,10 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_REMOVE
 
 _MAX_CLIENTS: Final = 16
-#: For each client. A week of a job that prints a line every minute fits into the buffers of a connection.
+#: How many tasks are remembered for each client. It is large because a connection's buffers can hold a week of lines
+#: from a job that runs every minute.
 _MAX_TASKS: Final = 16_384
-#: How long a pager may hold a line back.
+#: How long a task is remembered. A pager may keep the client from reading a line for this long.
 _KEEP_S: Final = 600.0
 
 
@@ -32,24 +34,31 @@ class _Source(NamedTuple):
 
 
 class LoggedTasks:
-    """The latest tasks whose lines were sent. A client finds only those that were sent to it."""
+    """For each client, the tasks whose log lines were recently sent to that client.
+
+    A client cannot look up the tasks that were sent to another client.
+    """
 
     def __init__(self) -> None:
         self._sources = OrderedDict[Principal, OrderedDict[str, _Source]]()
 
     def note(self, principal: Principal, service_id: str, lines: Iterable[LogLine]) -> None:
-        """Records the tasks of lines that are about to be sent."""
+        """Remembers the service, node and slot of each task whose lines are about to be sent to a client."""
         sources = self._sources[principal] = self._sources.pop(principal, OrderedDict())
         if len(self._sources) > _MAX_CLIENTS:
             self._sources.popitem(last=False)
         for task_id, line in {line.task_id: line for line in lines}.items():
-            known = sources.pop(task_id, line)  # a line may lack the slot once its task is removed
+            # Prefer what is already recorded, because a line may lack the slot once its task is removed.
+            known = sources.pop(task_id, line)
             sources[task_id] = _Source(service_id, known.node_id, known.slot, time.monotonic() + _KEEP_S)
             if len(sources) > _MAX_TASKS:
                 sources.popitem(last=False)
 
     def as_removed(self, principal: Principal, task_id: str) -> Task | None:
-        """Returns a task in the state REMOVE with only its service, node and slot, or None if it is unknown."""
+        """Returns a stub for a removed task whose log lines this client was sent, or None if it is unknown.
+
+        The stub is in the state REMOVE, and has only the task's ID, service, node and slot.
+        """
         source = self._sources[principal].get(task_id) if principal in self._sources else None
         if source is None or source.until_s < time.monotonic():
             return None

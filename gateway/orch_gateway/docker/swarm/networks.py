@@ -1,4 +1,4 @@
-"""The ``/networks`` endpoints."""
+"""The Docker API's ``/networks`` endpoints, which list, inspect, create, remove and prune networks."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ async def find_network(backend: Backend, reference: str) -> Network:
     """Returns a stored or predefined network by ID, name or ID prefix.
 
     Raises:
-        NotFound: There is no such network.
-        InvalidArgument: The prefix is ambiguous, or the name is outside the client's stacks.
+        NotFound: there is no such network.
+        InvalidArgument: the prefix is ambiguous, or a team member has named a network outside the team's stacks.
     """
-    # The default network also answers to its stored name and ID, by which services refer to it.
+    # The default network can also be found by its stored name and ID, which is how services refer to it.
     stored = await _stored_networks(backend)
     networks = {network.id: network for network in (*stored, *_with_predefined(backend, stored))}
     try:
@@ -58,15 +58,18 @@ async def find_network(backend: Backend, reference: str) -> Network:
             try:
                 await backend.client.networks.get(reference)
             except NotFound as error:
-                # `docker stack deploy` would replace the advice of a 404. `docker inspect` tries the other kinds of
-                # object only after a 404 or the words "not supported".
+                # This is not a 404, because `docker stack deploy` would replace its advice. It says "not supported",
+                # because `docker inspect` tries the other kinds of object only after a 404 or those words.
                 why = "using a network outside your stacks is not supported unless it is shared with them"
                 raise InvalidArgument(f"cannot find network {reference}", why, error.advice) from error
         raise
 
 
 async def list_networks(request: ApiRequest) -> web.Response:
-    """Lists the networks."""
+    """Lists the stored and predefined networks that match the filters.
+
+    For ``docker stack deploy``, the names are altered, as `stack_deploys` explains.
+    """
     filters = request.filters(NETWORK_FILTERS)
     wants_unused = filters.values("dangling") and request.backend.is_manager
     unused: set[str] = set()
@@ -80,7 +83,10 @@ async def list_networks(request: ApiRequest) -> web.Response:
 
 
 async def inspect_network(request: ApiRequest) -> web.Response:
-    """Describes a network with this node's containers and, if ``verbose`` is set, the services of all nodes."""
+    """Responds with a network's details, including the containers on this node that are attached to it.
+
+    With ``verbose``, it also lists the network's services and their tasks on all nodes.
+    """
     backend = request.backend
     network = await find_network(backend, request.reference)
     document = network_document(network)
@@ -136,7 +142,7 @@ def _service(service: Service, network: Network, members: list[tuple[Task, Json]
 
 
 async def create_network(request: ApiRequest) -> web.Response:
-    """Creates a network."""
+    """Creates a network. During ``docker stack deploy``, a network that the stack already has is reused."""
     spec, warnings = read_network_spec(await request.document())
     name = spec.annotations.name
     if name in LOCAL_NETWORKS:
@@ -153,7 +159,7 @@ async def create_network(request: ApiRequest) -> web.Response:
 
 
 async def remove_network(request: ApiRequest) -> web.Response:
-    """Removes a network."""
+    """Removes a network, unless it is predefined."""
     network = await find_network(request.backend, request.reference)
     if network.spec.annotations.name in LOCAL_NETWORKS or network.spec.ingress:
         raise PermissionDenied(f"{network.spec.annotations.name} is a pre-defined network and cannot be removed")
@@ -162,7 +168,7 @@ async def remove_network(request: ApiRequest) -> web.Response:
 
 
 async def prune_networks(request: ApiRequest) -> web.Response:
-    """Removes the unused networks."""
+    """Removes the unused networks, except the client's default network. On a worker it removes nothing."""
     conditions = request.filters(PRUNE_FILTERS).prune_filter()
     backend = request.backend
     bridge = default_network_name(request.backend.principal.team)

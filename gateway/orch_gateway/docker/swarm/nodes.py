@@ -1,4 +1,4 @@
-"""The ``/nodes`` endpoints."""
+"""The Docker API's ``/nodes`` endpoints, which list, inspect, update and remove the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Cluster, Node
 
 
 def list_nodes(request: ApiRequest, state: MirroredState) -> str:
-    """Lists the nodes that match the filters."""
+    """Returns the JSON list of the nodes that match the request's filters."""
     filters = request.filters(NODE_FILTERS)
     nodes = state.nodes.values()
     cluster = state.cluster
@@ -27,7 +27,7 @@ def list_nodes(request: ApiRequest, state: MirroredState) -> str:
 
 
 async def inspect_node(request: ApiRequest) -> web.Response:
-    """Returns one node."""
+    """Responds with the details of one node, for ``docker node inspect``."""
     node = await request.backend.client.nodes.get(request.reference)
     return web.json_response(_document(node, await request.backend.client.cluster.get(stale=True)))
 

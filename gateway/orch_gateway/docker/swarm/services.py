@@ -1,4 +1,4 @@
-"""The ``/services`` endpoints."""
+"""The Docker API's ``/services`` endpoints, which list, inspect, create, update and remove services."""
 
 from __future__ import annotations
 
@@ -24,10 +24,13 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def find_service(state: MirroredState, reference: str) -> Service:
-    """Returns a service. As in Swarm, a removed service is gone even while its tasks are stopping.
+    """Returns a service from the mirrored state, by ID, name or ID prefix.
+
+    As in Swarm, a removed service is not found, even while its tasks are still stopping.
 
     Raises:
-        OrchError: Not exactly one service matches.
+        NotFound: no service matches.
+        InvalidArgument: several services match.
     """
     service = find("service", state.services, reference, lambda item: item.spec.annotations.name)
     if service.pending_delete:
@@ -36,7 +39,7 @@ def find_service(state: MirroredState, reference: str) -> Service:
 
 
 async def list_services(request: ApiRequest, state: MirroredState) -> str:
-    """Lists the services that match the filters, with their task counts on request."""
+    """Returns the JSON list of the services that match the filters, with task counts if ``status`` is set."""
     filters = request.filters(SERVICE_FILTERS, "runtime")
     with_status = request.flag("status")
     counts = await request.backend.client.services.task_counts() if with_status else {}
@@ -53,7 +56,7 @@ async def list_services(request: ApiRequest, state: MirroredState) -> str:
 
 
 def inspect_service(request: ApiRequest, state: MirroredState) -> str:
-    """Returns one service."""
+    """Returns the JSON of the service in the request's path, for ``docker service inspect``."""
     service = find_service(state, request.reference)
     if request.flag("insertDefaults"):
         return json.dumps(service_document(service, state.networks, insert_defaults=True))
@@ -61,12 +64,12 @@ def inspect_service(request: ApiRequest, state: MirroredState) -> str:
 
 
 async def create_service(request: ApiRequest) -> web.Response:
-    """Creates a service. One without a name gets a random one."""
+    """Creates a service from Docker's service spec. A service without a name gets a random name."""
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
         team = stated_name(request.backend.principal.team)
         suffix = secrets.token_hex(4)
-        # The names TEAM_* are reserved if the administrators have kept the stack TEAM.
+        # Use a hyphen for teams, because the names TEAM_* are reserved if the administrators own a stack named TEAM.
         spec.annotations.name = f"{team}-{suffix}" if team else f"service_{suffix}"
     check_new_service(request, spec)
     created = await request.backend.client.services.create(spec, registry_auth=_registry_auth(request, spec))
@@ -74,9 +77,10 @@ async def create_service(request: ApiRequest) -> web.Response:
 
 
 async def update_service(request: ApiRequest) -> web.Response:
-    """Replaces a service's spec, or rolls it back.
+    """Replaces a service's spec, or rolls the service back.
 
-    The manager also writes to services, for example to allocate their ports. Such writes do not fail an update.
+    The update fails if the spec has changed since the client read it. The manager's own writes to the service, for
+    example to allocate its ports, do not count as such a change.
     """
     return await repeat_if_out_of_date(lambda: _try_update(request))
 
@@ -104,7 +108,7 @@ async def _try_update(request: ApiRequest) -> web.Response:
 
 
 async def remove_service(request: ApiRequest) -> web.Response:
-    """Removes a service without waiting for its tasks."""
+    """Removes a service, without waiting for its tasks to stop."""
     service = find_service(await _latest(request), request.reference)
     await request.backend.client.services.remove(service, wait=False)
     return web.Response()

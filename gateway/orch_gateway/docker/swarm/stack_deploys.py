@@ -1,8 +1,9 @@
-"""Makes ``docker stack deploy`` reveal the networks of its file (decision 53).
+"""Gets ``docker stack deploy`` to send the definitions of existing networks, so changes are noticed.
 
-The client lists a stack's networks and sends nothing about those whose names it finds. It is recognised by its first
-call, ``/info``, which ``docker stack rm`` and ``docker network ls`` do not make. It then gets the networks under other
-names, asks to create each, and is answered with the existing one.
+Normally the client lists a stack's networks, and sends nothing about a network whose name it finds. The gateway
+recognises a deploy by its first call, ``/info``, which ``docker stack rm`` and ``docker network ls`` do not make. It
+then lists the networks under altered names. The client asks to create each one, and the gateway compares the request
+with the existing network and answers with that network's ID. See decision 53.
 """
 
 from __future__ import annotations
@@ -20,21 +21,22 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 
-#: The longest time from ``/info`` to the list of networks. In between, the client only prunes and inspects.
+#: The longest time between a deploy's ``/info`` and its request for the list of networks. In between, the client only
+#: prunes and inspects.
 _START_S: Final = 30.0
 _ADVICE: Final = "give it another name in the file, or remove the stack first"
 
 
 @dataclass(slots=True)
 class Deploy:
-    """What is known about the command on one connection."""
+    """The state of a possible ``docker stack deploy`` on one client connection."""
 
     started_s: float
-    #: The stack whose networks it has listed.
+    #: The stack whose networks the client has listed, or "" if it has not listed any yet.
     stack: str = ""
-    #: The client prints warnings only after it has updated a service, so they wait for that.
+    #: Warnings that are held until the next service update, because only then does the client print any.
     warnings: list[str] = field(default_factory=list)
-    #: Why a network differs from the file, by its name.
+    #: For each network that differs from the stack file, by name, a message that describes the difference.
     differences: dict[str, str] = field(default_factory=dict)
 
 
@@ -42,20 +44,24 @@ DEPLOYS: Final = web.AppKey("stack_deploys", WeakKeyDictionary[object, Deploy])
 
 
 def note_info(request: ApiRequest) -> None:
-    """Records that a deploy may have begun on this connection."""
+    """Records that the Docker CLI has called ``/info``, which may be the start of a stack deploy."""
     if request.http.transport and request.http.headers.get("User-Agent", "").startswith("Docker-Client/"):
         request.http.app[DEPLOYS][request.http.transport] = Deploy(time.monotonic())
 
 
 def _deploy(request: ApiRequest) -> Deploy:
-    """Returns the deploy on this connection, or a blank one that began too long ago to have any effect."""
+    """Returns the `Deploy` of the request's connection, or an expired dummy if there is none."""
     transport = request.http.transport
     deploy = request.http.app[DEPLOYS].get(transport) if transport else None
     return deploy or Deploy(started_s=-_START_S)
 
 
 def hides_names(request: ApiRequest, labels: list[str]) -> bool:
-    """Returns whether a list of networks with these label filters is the one that a deploy asks for."""
+    """Returns whether a network listing belongs to a stack deploy, and so must alter the networks' names.
+
+    `labels` are the request's label filters. On a match, the stack is recorded as the one that this connection deploys,
+    so each deploy matches only once.
+    """
     deploy = _deploy(request)
     if len(labels) != 1:
         return False
@@ -68,16 +74,19 @@ def hides_names(request: ApiRequest, labels: list[str]) -> bool:
 
 
 def is_redeployed(request: ApiRequest, network: Network) -> bool:
-    """Returns whether a network belongs to the stack that this connection deploys."""
+    """Returns whether a network belongs to the stack that is being deployed on the request's connection."""
     stack = _deploy(request).stack
     return bool(stack) and network.spec.annotations.labels.get(NAMESPACE_LABEL) == stack
 
 
 async def redeploy(request: ApiRequest, network: Network, spec: NetworkSpec, ignored: list[str]) -> None:
-    """Applies the labels of a network, and reports the changes that cannot be applied, as ``orch deploy`` does.
+    """Updates an existing network's labels from the stack file, and queues warnings about other changes.
+
+    As with ``orch deploy``, the other settings of a network cannot change. `ignored` are warnings about options that
+    orch ignores.
 
     Raises:
-        FailedPrecondition: A setting has changed, and no service of the stack could carry the warning.
+        FailedPrecondition: a setting has changed, and the stack has no service whose update could carry the warning.
     """
     client = request.backend.client
     name = spec.annotations.name
@@ -94,10 +103,12 @@ async def redeploy(request: ApiRequest, network: Network, spec: NetworkSpec, ign
 
 
 def check_new_service(request: ApiRequest, spec: ServiceSpec) -> None:
-    """Refuses a service whose network differs from the file, because the client prints no warning for a new one.
+    """Refuses to create a service on a network that differs from the stack file being deployed.
+
+    A warning would not do, because the client prints none when it creates a service.
 
     Raises:
-        FailedPrecondition: It would join such a network.
+        FailedPrecondition: the service would join such a network.
     """
     for attachment in spec.task.networks:
         if why := _deploy(request).differences.get(attachment.target):
@@ -105,7 +116,7 @@ def check_new_service(request: ApiRequest, spec: ServiceSpec) -> None:
 
 
 def take_warnings(request: ApiRequest) -> list[str]:
-    """Returns the warnings that have not been shown yet."""
+    """Returns and clears the warnings that are queued for the stack deploy on the request's connection."""
     deploy = _deploy(request)
     warnings = deploy.warnings
     deploy.warnings = []
@@ -113,7 +124,7 @@ def take_warnings(request: ApiRequest) -> list[str]:
 
 
 def _settings(spec: NetworkSpec) -> dict[str, object]:
-    """Returns what Docker's client can say about a network, by the keys of the stack file."""
+    """Returns the network settings that Docker's client can send, keyed by their names in a stack file."""
     return {
         "driver": spec.driver or "overlay",
         "driver_opts": (dict(spec.driver_options), spec.encrypted, spec.mtu),

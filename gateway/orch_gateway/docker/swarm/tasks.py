@@ -1,4 +1,4 @@
-"""The ``/tasks`` endpoints."""
+"""The Docker API's ``/tasks`` endpoints, which list and inspect the tasks of services."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from orch_proto.types_pb2 import TASK_STATE_REMOVE, TASK_STATE_RUNNING, TaskStat
 
 
 async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
-    """Lists the tasks that match the filters."""
+    """Returns the JSON list of the tasks that match the request's filters."""
     filters = request.filters(TASK_FILTERS, "_up-to-date", "runtime")
     for word in filters.values("desired-state"):
         if f"TASK_STATE_{word.upper()}" not in dict(TaskState.items()):
@@ -38,14 +38,15 @@ async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
     if not service_ids:
         service_ids = [key for key, each in state.services.items() if filters.has_labels(each.spec.annotations.labels)]
         if node_ids and state.followed is not None:
-            # Asking for the tasks of every service would make the mirror follow all of them from now on.
+            # Narrow down the services first: asking for the tasks of every service would make the mirror load all of
+            # them from now on.
             on_nodes = {task.service_id for task in await request.backend.client.tasks.list(brief=True, node=node_ids)}
             service_ids = [key for key in service_ids if key in on_nodes]
     state = await request.http.app[MIRRORS].with_tasks(request.backend, service_ids)
     listed = _awaited if "true" in filters.values("_up-to-date") else _listed
     items: list[str] = []
     for service_id in service_ids:
-        if service := state.services.get(service_id):  # The newer state may lack it.
+        if service := state.services.get(service_id):  # The state was just reloaded, and the service may be gone.
             for task, text in listed(state, service, filters):
                 if not node_ids or task.node_id in node_ids:
                     items.append(text)
@@ -53,18 +54,20 @@ async def list_tasks(request: ApiRequest, state: MirroredState) -> str:
 
 
 def _listed(state: MirroredState, service: Service, filters: Filters) -> Iterator[tuple[Task, str]]:
-    """Yields the matching tasks of a service with their JSON."""
+    """Yields each task of a service that matches the filters, together with its JSON."""
     for task in state.tasks_by_service[service.id]:
-        # `docker stack rm --detach=false` waits reliably only while the list has no finished task.
+        # Hide the finished tasks of a removed service, because `docker stack rm --detach=false` waits reliably only
+        # while the list has no finished task.
         if _matches(task, service, filters) and (is_on_node(task) or not service.pending_delete):
             yield task, state.json_of(task, task_document)
 
 
 def _awaited(state: MirroredState, service: Service, filters: Filters) -> Iterator[tuple[Task, str]]:
-    """Like `_listed`, for the progress bars of the docker command, which alone use the filter ``_up-to-date``.
+    """Yields a service's tasks with their JSON, adjusted so that Docker's progress bars wait for old tasks.
 
-    The command returns when the number of tasks that run and should run is right. To make it wait for programs to
-    exit, a surplus task counts until it has stopped, and a replacement counts only once its predecessor has.
+    Only those progress bars use the filter ``_up-to-date``. The command returns once the right number of tasks is
+    running and meant to run. So that it waits for old processes to exit, a surplus task is reported as meant to run
+    until it has stopped, and a replacement is hidden until its predecessor has stopped.
     """
     tasks = state.tasks_by_service[service.id]
     stopping = []
@@ -83,7 +86,7 @@ def _awaited(state: MirroredState, service: Service, filters: Filters) -> Iterat
 
 
 async def inspect_task(request: ApiRequest, state: MirroredState) -> str:
-    """Returns one task."""
+    """Returns the JSON of one task. A removed task that recently appeared in the client's logs gets a stub."""
     if request.reference in state.tasks:
         return state.json_of(state.tasks[request.reference], task_document)
     found = {}

@@ -10,7 +10,7 @@ import { html, signal, useLayoutEffect, useRef, useState } from "./vendor/preact
 
 const PROMOTED = "The canary replaces the earlier revision.";
 const NO_TASKS = "No task is started or stopped.";
-/** For each action: its question before the name, its button, what it always means, and the role that it needs. */
+/** For each action: its dialog's question, its button's label, a fixed note, and the role that it needs. */
 const ACTIONS = {
   scale: { ask: "Scale", verb: "Scale", ifEmpty: "Nothing changes." },
   restart: { ask: "Restart", verb: "Restart", note: "Its tasks are replaced as in an update." },
@@ -56,7 +56,7 @@ const current = signal(null);
 /** Opens the dialog of `{action, name, ...arguments}`. Its `onDone` is called once the change has been made. */
 export const openAction = (request) => (current.value = request);
 
-/** A button that opens an action's dialog. It is absent without the role, and off while the web UI is stale. */
+/** A button that opens an action's dialog. It is hidden without the role, and disabled while the UI is stale. */
 export function ActionButton({ action, name, release, label, primary }) {
   if (!ACTIONS[action] || !hasRole(ACTIONS[action].role ?? "deploy")) return null;
   const open = () => openAction({ action, name, release });
@@ -126,7 +126,7 @@ function Risks({ risks, isAccepted, onChange }) {
     </label>`;
 }
 
-/** Runs an action at most once at a time. `outcome` has `busy` with any `progress`, `error` or `warnings`. */
+/** A hook that runs an action, at most once at a time. `outcome` has `busy`, `progress`, `error` or `warnings`. */
 function useAct({ title, onDone, onClose }) {
   const isShown = useRef(true); // the user may close the dialog without waiting
   useLayoutEffect(() => () => (isShown.current = false), []);
@@ -160,7 +160,7 @@ function useAct({ title, onDone, onClose }) {
 
 function Question({ onClose, onDone, ...request }) {
   const { action } = request;
-  // A dead node is named by its ID, and its row is gone before the dialog is.
+  // A dead node is addressed by ID. Remember its name, because its row disappears while the dialog is open.
   const [name] = useState(nodes.value.get(request.name)?.name ?? request.name);
   const [at, setAt] = useState(0);
   const { dormantReplicas, desired = 1 } = named(services, name) ?? {};

@@ -1,4 +1,4 @@
-// A stack's file, to read or to edit and deploy, and what a release of it changed.
+// The stack file viewer and editor, and the section that shows what a release of a stack changed.
 import { openAction } from "./actions.js";
 import { link } from "./format.js";
 import { Empty, Failure, Loading } from "./parts.js";
@@ -10,8 +10,8 @@ import { html, signal, useState } from "./vendor/preact.js";
 const EXAMPLE = 'services:\n  web:\n    image: nginx:alpine\n    ports: ["8080:80"]\n';
 
 /**
- * The edits that have not been deployed, as `{text, opened, newName}` by `USER/STACK`. They are in the tab's storage,
- * so they outlast other views, a reload and a new sign-in.
+ * The undeployed edits, as `{text, opened, newName}` by `USER/STACK`. They are kept in sessionStorage, so they survive
+ * navigation, a reload and a new sign-in.
  */
 const drafts = signal(JSON.parse(sessionStorage.getItem("drafts")) ?? {});
 const draftOf = (name) => drafts.value[`${user.value?.name}/${name}`];
@@ -25,7 +25,7 @@ addEventListener("beforeunload", (event) => {
   if (draftOf("") || sorted(stacks).some(({ name }) => draftOf(name))) event.preventDefault();
 });
 
-/** A text area with line numbers, which the messages about a file refer to. */
+/** A text area with line numbers, which error messages about the file refer to. */
 function Text({ text, label, onInput }) {
   const numbers = text.split("\n").map((_, index) => index + 1);
   return html`<div class="editor">
@@ -66,7 +66,7 @@ function Editor({ name, file }) {
   </form>`;
 }
 
-/** The file of a stack, or of a new one if `name` is empty. Readers cannot edit it. */
+/** Shows a stack's file in an editor, or read-only without the deploy role. An empty `name` starts a new stack. */
 export function StackFile({ name }) {
   const counts = servicesOf(name).map((service) => [service.desired, service.update]).join();
   const release = named(stacks, name)?.releases[0]?.number;
@@ -87,7 +87,7 @@ export function StackFile({ name }) {
   </div>`;
 }
 
-/** What a release of a stack changed, compared with the one before it. */
+/** A section that shows what a release of a stack changed, compared with the previous release. */
 export function StackChanges({ name, release }) {
   const { data, error } = useCall("stack-changes", { name, release }, [named(stacks, name)?.releases[0]?.at]);
   function content() {

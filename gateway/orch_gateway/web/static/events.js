@@ -1,4 +1,4 @@
-// What has happened, newest first. Stored events come from a call, and new ones from the state that all pages share.
+// Lists of events, newest first. Stored events come from a call, and new ones from the shared state.
 import { clock, link, number, plain, shortDate } from "./format.js";
 import { At, Choice, Dot, Empty, Failure, Heading, Loading, Output, Toggle, memo } from "./parts.js";
 import { connection, useStream } from "./socket.js";
@@ -20,7 +20,7 @@ const dayOf = (at) => new Date(at).toDateString();
 const newestFirst = (events) => [...new Map(events.map((event) => [keyOf(event), event])).values()]
   .sort((a, b) => b.at - a.at || b.position - a.position);
 
-/** Gathers the repetitions of an event, such as a service's crashes, until they pause for an hour. */
+/** Groups the repetitions of an event, such as a service's crashes. A gap of an hour starts a new group. */
 function fold(events) {
   const runs = [];
   const latest = new Map();
@@ -40,7 +40,7 @@ function fold(events) {
   return runs;
 }
 
-/** Like `fold`, but a deploy stands for the objects that it has created or changed. */
+/** Groups repeated events, and hides the events of the objects that a listed deploy has created or changed. */
 function summarize(events) {
   const deploys = new Set(events.filter(({ kind }) => kind === "stack").map(({ stack, at }) => `${stack} ${at}`));
   const isPart = ({ kind, author, stack, at }) => kind !== "stack" && author && deploys.has(`${stack} ${at}`);
@@ -59,14 +59,14 @@ function linkOf({ kind, node, service = "", stack = "" }) {
   return [link("services", service), link("stacks", stack)].find((each) => links.value.has(each));
 }
 
-/** Builds its content only while it is open. */
+/** A button that expands more content, which is rendered only while it is open. */
 function More({ label, content }) {
   const [isOpen, setOpen] = useState(false);
   return html` <button class="plain" aria-expanded=${isOpen} onclick=${() => setOpen(!isOpen)}>${label}</button>
     ${isOpen && content()}`;
 }
 
-/** `repeats` has all events of a run of several. With `isDated`, the date replaces the time. */
+/** One event in a list. `repeats` has all its repetitions. With `isDated`, the date replaces the time. */
 const EventLine = memo(({ event, repeats, to, isCompact, isDated }) => {
   const run = repeats ?? [event];
   const times = `${number(run.length)} times since ${clock(run.at(-1).at, false)}`;
@@ -85,14 +85,14 @@ const EventLine = memo(({ event, repeats, to, isCompact, isDated }) => {
   </li>`;
 });
 
-/** A run keeps the key of its oldest event, so that what the user has opened stays open. */
+/** A list of groups of events. Each is keyed by its oldest event, so that an expanded group stays open. */
 const Runs = ({ runs, isCompact, withDates }) => html`<ul class="events ${isCompact ? "compact" : ""}">
   ${runs.map((run) => html`<${EventLine} key=${keyOf(run.at(-1))} event=${run[0]} to=${linkOf(run[0])}
     repeats=${run.length > 1 ? run : null} isCompact=${isCompact}
     isDated=${withDates && dayOf(run[0].at) !== dayOf(now.value)} />`)}
 </ul>`;
 
-/** A compact list of at most `limit` lines. `events` has the newest first. */
+/** A compact list of events, with at most `limit` lines. `events` has the newest first. */
 export function EventList({ events, limit = SECTION_LINES }) {
   const runs = useMemo(() => summarize(events).slice(0, limit), [events, limit]);
   if (!runs.length) return html`<${Empty}>Nothing has happened yet.<//>`;
@@ -120,7 +120,7 @@ function useStored(key, request) {
   return { ...store, error };
 }
 
-/** The latest events of one stack, service or node. It asks the manager only if the shared ones do not reach back. */
+/** The latest events of one stack, service or node. Older events are fetched only if the shared state has too few. */
 export function RecentEvents({ stack, service, node }) {
   const [owner, name] = Object.entries({ stack, service, node }).find(([, value]) => value);
   const nodeId = node && named(nodes, node)?.id;
@@ -138,7 +138,7 @@ export function RecentEvents({ stack, service, node }) {
   </section>`;
 }
 
-/** All events of a time range. `name` limits them to a stack, a service or a node. */
+/** The view of all events in a time range. `name` limits them to a stack, a service or a node. */
 export function Events({ name }) {
   const [hours, setHours] = useState(12);
   const [level, setLevel] = useState(RANKS.change);
@@ -154,7 +154,7 @@ export function Events({ name }) {
   const request = { since, level, [owner]: name };
   const opened = useRef();
   if (connection.value.state === "open") opened.current = connection.value;
-  // After an outage it starts afresh, because the newest page may not reach back to what it had.
+  // Start afresh after an outage, because the newest events may not reach back to those already loaded.
   const reading = useMemo(() => ({}), [JSON.stringify(request), opened.current, attempt]);
   const latest = useStored(reading, { ...request, follow: true });
   const page = older.reading === reading ? { ...request, ...older.page } : null;

@@ -1,4 +1,4 @@
-// The chain of causes behind an object's state.
+// The section that explains the state of a service or node step by step.
 import { moment } from "./format.js";
 import { Dot, Empty, Failure, Loading } from "./parts.js";
 import { useCall } from "./socket.js";
@@ -15,7 +15,7 @@ function Step({ step }) {
   </li>`;
 }
 
-/** What led to the state of a service or a node, and what it waits for. It is folded until the user asks. */
+/** A collapsed section that explains what led to a service's or node's state, and what it waits for. */
 export function Explanation({ kind, id }) {
   const [isOpen, setOpen] = useState(false);
   const { data, error } = useCall("explain", isOpen && { kind, id });

@@ -1,4 +1,4 @@
-// Numbers, times and addresses of views, as text.
+// Formats numbers, times and links to views as text.
 
 /** A duration in milliseconds, in its largest unit: "3 min". */
 export function duration(ms) {
@@ -14,7 +14,7 @@ export function clock(at, withSeconds = true) {
   return new Date(at).toTimeString().slice(0, withSeconds ? 8 : 5);
 }
 
-/** "26 Dec". */
+/** Formats a date: "26 Dec". */
 export const shortDate = (at) => SHORT_DATE.format(at);
 const SHORT_DATE = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
@@ -51,7 +51,7 @@ const collator = new Intl.Collator("en", { numeric: true });
 /** The link to a view: `link("services", name)`. */
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 
-/** A process's output without its colours. Characters that would hide or reorder text become visible. */
+/** Strips escape sequences from output, and makes characters visible that would hide or reorder text. */
 export function plain(text) {
   const visible = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
   return text.replace(ESCAPE_SEQUENCE, "").replace(/\r\n/g, "\n").replace(CONTROL_CHARACTER, visible);

@@ -1,4 +1,4 @@
-// The details of the task under the pointer. The page of its service has the same facts as text.
+// The tooltip for the task under the pointer. The service's page has the same facts as text.
 import { link } from "./format.js";
 import { Age, Dot } from "./parts.js";
 import { taskNote } from "./service.js";

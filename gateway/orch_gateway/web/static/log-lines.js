@@ -1,15 +1,15 @@
-// The lines behind the view of logs: following them across outages, and searching them.
+// The data behind the logs view: buffers log lines, follows them across outages, and runs searches.
 import { plain } from "./format.js";
 import { useStream } from "./socket.js";
 import { nodes } from "./state.js";
 import { useEffect, useMemo, useState } from "./vendor/preact.js";
 
-/** As `WEB_UI_LOG_LINES`. */
+/** How many log lines the browser keeps. It matches the gateway's `WEB_UI_LOG_LINES`. */
 export const KEPT = 2000;
 const DRAW_MS = 250;
 const RETRY_MS = 3000;
 const FINAL_ERRORS = ["NotFound", "PermissionDenied", "InvalidArgument"];
-// Many applications write everything to standard error, so only the words tell.
+// A line's level is guessed from its words, because many applications write everything to standard error.
 const ERROR = /\b(error|fatal|panic|crit|critical|emerg|traceback)\b(?!"?[=:] ?(null|nil|false|0|"")(\W|$))/i;
 const EXCEPTION = /[a-z](Error|Exception)\b|\b(ERR|FTL)\b/;
 const WARNING = /\b(warn|warning|wrn)\b/i;
@@ -22,7 +22,7 @@ function levelOf(text) {
 const identity = (line) => `${line.task} ${line.at} ${line.text}`;
 let lastKey = 0;
 
-/** The newest lines in order of time. */
+/** A buffer of the newest log lines in order of time, with the state needed to resume the `logs` call. */
 class LineBuffer {
   lines = [];
   skipped = 0;
@@ -32,17 +32,19 @@ class LineBuffer {
   started = 0;
   /** Following starts this many milliseconds before the search did, because the clocks of nodes differ. */
   overlap = 0;
-  /** How often the call that has resumed will repeat each line. */
+  /** How many duplicates of each buffered line a resumed call will send. They are dropped on arrival. */
   repeats = new Map();
-  /** Whether a search has just ended, and more matches may come. */
+  /** Whether a search has just ended, and a call that follows new matches must start next. */
   followsNext = false;
 
-  /** A search is a call of its own, because only its end tells that there is no further match. Following comes next. */
+  /** With `search`, the first call only searches, because only its end shows that all matches have arrived. */
   constructor(search) {
     Object.assign(this, { search, isSearching: Boolean(search) });
   }
 
-  /** Returns the arguments of a call. Later calls read again all that fits into the buffer, so no gap can remain. */
+  /**
+   * Returns the arguments for the next `logs` call. A resumed call rereads all that fits in the buffer, to fill gaps.
+   */
   begin(tail) {
     // After an outage the search is repeated, because it may have missed a node.
     if (!this.followsNext) Object.assign(this, { silent: {}, gaps: {}, isSearching: Boolean(this.search) });
@@ -78,9 +80,9 @@ class LineBuffer {
 
 /**
  * Follows the logs of `source`, which is `{stack}`, `{targets}` or null. It starts with `tail` lines of each task, and
- * resumes when `ids` changes. With `search`, which is `{grep, since, until}`, it has the newest matches instead.
- * @returns `{lines, skipped, silent, gaps, isSearching, ended, error}`. `silent` has a remark for each ID of a silent
- * node, and `gaps` has those about other missing lines.
+ * resumes when `ids` changes. With `search`, which is `{grep, since, until}`, it returns the newest matches instead.
+ * @returns `{lines, skipped, silent, gaps, isSearching, ended, error}`. `silent` has a notice, by node ID, for each
+ * node whose lines do not arrive. `gaps` has the notices about other missing lines.
  */
 export function useLogLines(source, search, tail, ids) {
   const buffer = useMemo(() => new LineBuffer(search), [JSON.stringify([source, search])]);
@@ -97,7 +99,7 @@ export function useLogLines(source, search, tail, ids) {
   }
   const request = source && (() => ({ ...source, ...buffer.begin(tail) }));
   const error = useStream("logs", request, receive, [buffer, attempt, ids]);
-  // Only a new call tells that a node is no longer silent, because its tasks may have nothing to say.
+  // Repeat the call when a silent node is back. Waiting for its lines is not enough, because its tasks may log nothing.
   const isNodeBack = Object.keys(buffer.silent).some((id) => nodes.value.get(id)?.state === "ready");
   const shouldRetry = (isNodeBack && !buffer.isSearching) || (error && !FINAL_ERRORS.includes(error.kind));
   useEffect(() => {

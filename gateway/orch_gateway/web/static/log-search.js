@@ -1,4 +1,4 @@
-// What the view of logs asks the nodes for: a text and a time range.
+// The search controls of the logs view: the text and the time range that the nodes are asked for.
 import { now } from "./state.js";
 import { html, useEffect, useState } from "./vendor/preact.js";
 
@@ -7,11 +7,14 @@ const TYPING_MS = 400;
 const MARKS_PER_LINE = 20;
 const HOURS = { "Any time": 0, "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168, "Between…": 24 };
 
-/** The value of a `datetime-local` field. */
+/** Formats a Unix time in milliseconds as the value of a `datetime-local` field. */
 const localTime = (at) => new Date(at - new Date(at).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 const unixMs = (value) => Math.max(0, new Date(value).getTime() || 0);
 
-/** The fields of a search. Once typing pauses, `onChange` gets `{grep, since, until}`, or null if all are empty. */
+/**
+ * The input fields of a log search. When typing pauses, `onChange` gets `{grep, since, until}`, or null if all fields
+ * are empty.
+ */
 export function SearchFields({ onChange }) {
   const [grep, setGrep] = useState("");
   const [range, setRange] = useState({ name: "Any time", since: 0, until: 0 });
@@ -35,7 +38,7 @@ export function SearchFields({ onChange }) {
       <${TimeField} label="Until" start=${until} onChange=${(at) => setRange({ ...range, until: at })} />`}`;
 }
 
-/** The field keeps its own value, because a time that is half typed has none. */
+/** An input for a date and time. It keeps its own value, because a half-typed time has no numeric value. */
 function TimeField({ label, start, onChange }) {
   const [initial] = useState(start ? localTime(start) : "");
   return html`<label class="time-field"><span class="dim">${label}</span>
@@ -44,7 +47,7 @@ function TimeField({ label, start, onChange }) {
   </label>`;
 }
 
-/** The command that shows the same lines. `words` names the services. */
+/** Returns the `orch logs` command that shows the same lines as the view. `words` names the services. */
 export function logsCommand(words, search) {
   const { grep, since, until } = search ?? {};
   const time = (at) => new Date(at).toISOString().replace(".000", "");
@@ -56,7 +59,7 @@ export function logsCommand(words, search) {
   return ["orch logs", !until && "-f", words, ...options].filter(Boolean).join(" ");
 }
 
-/** A line with its matches highlighted. */
+/** Returns a log line's text with the matches of `grep` highlighted. */
 export function marked(text, grep) {
   if (!grep) return text;
   const parts = text.split(new RegExp(`(${grep.replace(/[^\w\s]/g, "\\$&")})`, "i"));

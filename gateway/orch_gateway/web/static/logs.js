@@ -1,4 +1,4 @@
-// The lines of any services, from all nodes, in order of time.
+// The logs view, which shows the lines of the chosen services from all nodes, in order of time.
 import { clock, link, number, sentence, shortDate } from "./format.js";
 import { KEPT, useLogLines } from "./log-lines.js";
 import { SearchFields, logsCommand, marked } from "./log-search.js";
@@ -7,17 +7,20 @@ import { named, now, services, servicesOf, shortName, sorted, stacks, taskName, 
 import { html, useRef, useState } from "./vendor/preact.js";
 
 const BARS = 60;
-/** While following, only the last lines are drawn, because a flood replaces them all each time. */
+/** How many lines are drawn while following. A flood of output replaces all of them on each redraw. */
 const DRAWN = 150;
 const SHADES = 8;
 const REMARKS = 3;
-/** Nodes do not say that they have no lines, so only time tells. */
+/** How long to wait before saying that there is no output. Nodes do not report that they have no lines. */
 const QUIET_MS = 2500;
 
 const remark = (text) => html`<p>${sentence(text)}</p>`;
 const lineCount = (count) => `${number(count)} ${count === 1 ? "line" : "lines"}`;
 
-/** What names stand for: a title, the services, and the arguments of the call and of `orch logs`. */
+/**
+ * Resolves the names of a stack, a task or services into a title, the chosen services, and the arguments for the `logs`
+ * call (`source`) and for `orch logs` (`words`).
+ */
 function resolve(names, knownStack) {
   const [first] = names;
   const stack = named(stacks, first);
@@ -34,14 +37,14 @@ function resolve(names, knownStack) {
   return { title, chosen, id, source: first ? { targets } : null, words: targets.join(" ") };
 }
 
-/** `target` names a stack, a task, or services with commas between them. Without it, the user chooses. */
+/** The logs view. `target` names a stack, a task, or comma-separated services. Without it, the user chooses. */
 export function Logs({ target, isStack }) {
   const [names, setNames] = useState(target ? target.split(",") : []);
   const [search, setSearch] = useState(null);
   const [onlyWarnings, setOnlyWarnings] = useState(false);
   const [frozen, setFrozen] = useState(null);
   const box = useRef();
-  // Logs outlive their stack, but then the cluster no longer tells that the name is a stack's.
+  // Remember that the name is a stack's: logs outlive their stack, and the cluster then no longer knows the name.
   const knownStack = useRef(isStack ? target : null);
   const { title, chosen, id, source, words } = resolve(names, knownStack.current);
   knownStack.current = source?.stack;
@@ -71,7 +74,7 @@ export function Logs({ target, isStack }) {
       if (row) box.current.scrollTop += row.getBoundingClientRect().top - box.current.getBoundingClientRect().top;
     });
   }
-  // The box is laid out from the bottom, so it stays there on its own and `scrollTop` is negative further up.
+  // The box is laid out from the bottom, so it stays scrolled to the end, and `scrollTop` is negative further up.
   const onScroll = (event) => setFrozen(event.target.scrollTop < -1 ? lines : null);
 
   return html`<div class="logs">
@@ -126,10 +129,10 @@ function NoLines({ source, log }) {
   return isQuiet ? html`<${Empty}>There is no output yet.<//>` : html`<${Loading} what="the logs" />`;
 }
 
-/** The colours of services, by name. Neighbours differ. */
+/** Returns the CSS colour class of each service, by name. Neighbouring services get different colours. */
 const shades = () => new Map(sorted(services).map((service, index) => [service.name, `shade s${index % SHADES}`]));
 
-/** A button for each service of the chosen stacks, or of all stacks. */
+/** Lets the user choose whose logs to show, with a toggle for each service of the chosen stacks or of all stacks. */
 function Picker({ chosen, onChange, startsOpen }) {
   const [isOpen, setOpen] = useState(startsOpen);
   const names = chosen.map((service) => service.name);
@@ -152,7 +155,7 @@ function Picker({ chosen, onChange, startsOpen }) {
   </div>`;
 }
 
-/** Only the nodes know the logs of what has been removed, so there is no list to choose from. */
+/** A form for typing the name of a removed stack or service. Only the nodes know those logs, so there is no list. */
 function ByName({ onChange }) {
   function submit(event) {
     event.preventDefault();
@@ -166,7 +169,7 @@ function ByName({ onChange }) {
   </span></form>`;
 }
 
-/** The number of lines over time, with errors in red. */
+/** A histogram of the log lines over time, with errors in red. Clicking a bar jumps to its time. */
 function Density({ lines, onJump }) {
   if (lines.length < 2) return null;
   const [first, last] = [lines[0].at, lines.at(-1).at];

@@ -60,7 +60,7 @@ function NodeRow({ node, tasks, used }) {
   </tr>`;
 }
 
-/** What is used of a resource, with a tick at what is reserved: the scheduler counts only that. */
+/** A meter of a node's resource usage, with a tick at the reserved amount, which is all that the scheduler counts. */
 function Use({ label, used, size, reserved = 0 }) {
   if (!size) return null;
   const total = label === "CPU" ? plural(size, "core") : bytes(size);
@@ -125,7 +125,7 @@ function Tasks({ tasks }) {
   return html`<${Table} label="Tasks" columns=${["task", "state", "tag", ["note", "sr"]]}>${tasks.map(row)}<//>`;
 }
 
-/** What has taken the place of a task whose node is down. */
+/** Says whether and where a task whose node is down has been replaced. */
 function Replacement({ task }) {
   if (!task.slot) return "a global service has one task per node, so it does not move";
   const ofSlot = services.value.get(task.service).tasks.filter((other) => other.slot === task.slot);

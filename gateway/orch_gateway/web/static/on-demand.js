@@ -1,10 +1,10 @@
-// Parts of the web UI that are loaded when first shown. Parts that are useful without a connection must not be.
+// Lazy loading of components. Do not use it for parts that must work without a connection.
 import { Failure, Loading } from "./parts.js";
 import { html, signal, useEffect } from "./vendor/preact.js";
 
 const NOT_LOADED = { message: "cannot load this view", advice: "reload the page" };
 
-/** Stands for the component `name` of the module that `load` imports. */
+/** Returns a component that calls `load` when first shown, and then renders that module's export `name`. */
 export function onDemand(load, name) {
   const component = signal(() => html`<${Loading} />`);
   return (props) => {

@@ -20,7 +20,7 @@ const SHOWN_ROUTES = 2;
 const FOLD_ABOVE = 60;
 /** The narrowest column, in pixels, that has room for a node's name and for marks side by side. */
 const WIDE_COLUMN = 48;
-/** The column of stacks grows with their names, which often differ only at the end, while nodes keep `nodeWidth`. */
+/** Sizes for the stack column. It grows to fit names, which often differ only at the end, if nodes keep `nodeWidth`. */
 const STACK_COLUMN = { least: 92, most: 200, perLetter: 9, nodeWidth: 80 };
 const MARK_PITCH = 14;
 const FILTERS = {
@@ -92,7 +92,7 @@ function sizeFor(room) {
   return { size: "", fixedWidth: hasRoutes() ? 820 : 580 };
 }
 
-/** Returns the columns of the table: a node's position by its ID, with one for tasks without a node if needed. */
+/** Computes the table's layout: a column for each node, and one for tasks without a node if needed. */
 function useLayout(room) {
   const isUnplaced = (task) => task.state === "pending" && !task.node;
   const hasUnplaced = [...active.value.values()].some((service) => service.tasks.some(isUnplaced));
@@ -243,7 +243,7 @@ function ratesOf(services, traffic) {
   return { requests: sum("requests"), errors: sum("errors") };
 }
 
-/** Requests, errors, the first domains and the children. In a narrow overview, they take a line of their own. */
+/** A row's cells for requests, errors, domains and ports. In a narrow overview, they take a line of their own. */
 function RoutesAndPorts({ routes, requests, errors, children }) {
   const shown = routes.toSorted((a, b) => a.redirects - b.redirects).slice(0, SHOWN_ROUTES);
   return html`<span class="routes-and-ports ${routes.length ? "" : "unrouted"}">
@@ -268,7 +268,7 @@ function StackCell({ stack }) {
   return html`<span class="stack">${stack === "" && "no stack"}</span>`;
 }
 
-/** A cell for each node, darker with more tasks. Each shade is one path: an element per cell is slow to draw. */
+/** A heat map of tasks per node. Each shade is one path, because an element per cell is slow to draw. */
 function Density({ tasks, layout: { columns, width, isNarrow } }) {
   const cells = [...Map.groupBy(tasks, (task) => task.node)].filter(([node]) => columns.has(node));
   const size = Math.max(1, Math.min(11, width - 1.5));
@@ -279,7 +279,7 @@ function Density({ tasks, layout: { columns, width, isNarrow } }) {
   </svg>`;
 }
 
-/** The services arrive as numbered properties, so that `memo` compares them one by one. */
+/** One row for a whole stack. Its services are passed as numbered props, so that `memo` compares each one. */
 const FoldedRow = memo(({ stack, layout, onUnfold, size, requests, errors, ...group }) => {
   const routes = Object.values(group).flatMap((service) => service.routes);
   const running = Object.values(group).flatMap((service) => service.tasks.filter(isRunning));
@@ -294,7 +294,7 @@ const FoldedRow = memo(({ stack, layout, onUnfold, size, requests, errors, ...gr
   </li>`;
 });
 
-/** The marks of a service, each in the column of its node. A full cell shows those that are not running first. */
+/** Returns a mark for each task, in its node's column. A full cell prefers the tasks that are not running. */
 function marks(tasks, { columns, width, isNarrow }) {
   return [...Map.groupBy(tasks, (task) => task.node)].flatMap(([node, all]) => {
     if (!columns.has(node)) return [];

@@ -17,17 +17,17 @@ export function memo(component) {
   };
 }
 
-/** One of the `LEVELS` or a task's state, as shape and colour. `label=""` makes it decorative. */
+/** A status icon for one of the `LEVELS` or a task's state. `label=""` makes it decorative. */
 export function Dot({ look, label = LEVELS[look] ?? look }) {
   return html`<i class="dot ${look}" role=${label ? "img" : null} aria-label=${label || null}></i>`;
 }
 
-/** One task as a mark. The pointer on it shows the task's details. */
+/** A small coloured mark for one task. Hovering over it shows the task's details. */
 export function Mark({ task, style }) {
   return html`<i class="pip ${taskLook(task)} ${task.old ? "old" : ""}" data-task=${task.id} style=${style}></i>`;
 }
 
-/** A share from 0 to 1, with an optional tick at the share `tick`. */
+/** A bar that shows a share from 0 to 1, with an optional tick at the share `tick`. */
 export function Meter({ share, label, tick }) {
   const width = (value) => `${Math.min(100, value * 100).toFixed(0)}%`;
   const look = `meter ${share >= 0.9 ? "full" : ""} ${tick === undefined ? "" : "long"}`;
@@ -102,14 +102,14 @@ export function ShowAll({ shown, all, onClick }) {
   return shown.length < all.length && html`<button class="more" onclick=${onClick}>Show all ${all.length}</button>`;
 }
 
-/** Advice names commands between backticks. */
+/** Renders the parts of a text that are between backticks as code. */
 export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
 
 export const Loading = ({ what = "" }) => html`<p class="quiet" role="status">Loading${what && ` ${what}`}…</p>`;
 
 export const Empty = ({ children }) => html`<p class="quiet">${children}</p>`;
 
-/** A `CallError`: what failed, why, and what to do. */
+/** Shows a `CallError`: what failed, why, and what to do. */
 export function Failure({ error }) {
   return html`<div class="failure" role="alert">
     <p><${Dot} look="fail" label="" />${sentence(error.message)}</p>
@@ -124,7 +124,7 @@ export function Missing({ kind, name }) {
       ${kind !== "node" && html` Nodes may still have <a href=${link("logs", name, kind)}>its logs</a>.`}<//>`;
 }
 
-/** The `orch` command for something. A click selects all of it. */
+/** Shows an equivalent `orch` command. A click selects all of it. */
 export function Command({ command, label = "The same in a shell" }) {
   return html`<p class="command"><span class="dim">${label}</span><code>${command}</code></p>`;
 }

@@ -38,7 +38,7 @@ function leavingText(service, { slot, node, newNode, isReplaced }) {
   return newNode ? `${name} moves to ${newNode}` : `${name} finds no other node`;
 }
 
-/** The tasks of one service. Protobuf's JSON has counts as strings, and leaves out zeros. */
+/** Shows what a plan does to one service's tasks. Protobuf's JSON has counts as strings, and omits zeros. */
 function Placement({ placement }) {
   const { serviceName, byNode = {}, leaving = [], explanation, stopFirstReason, stopsAtCanary } = placement;
   const count = (name) => Number(placement[name] ?? 0);
@@ -66,7 +66,7 @@ function Placement({ placement }) {
 export const Warning = ({ text }) =>
   html`<p class="warning"><${Dot} look="wait" label="Warning" />${withCode(text)}</p>`;
 
-/** A whole preview. `ifEmpty` is shown if no object and no task changes. */
+/** Shows an action's whole plan, or `ifEmpty` if no object and no task changes. */
 export function Plan({ plan, ifEmpty }) {
   const { changes, placements, grants, warnings, kept = [] } = plan;
   return html`<${Changes} changes=${changes} />

@@ -16,7 +16,7 @@ const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 /** The button that returns a stack to the last successful release before the current one, if there is one. */
 export function RollBackStack({ stack }) {
   const release = stack.releases.slice(1).find((each) => each.isSuccessful)?.number;
-  // After a rollback, that may be the release which the user has just given up. The history has them all.
+  // After a rollback, that may be the release which the user has just abandoned, so offer no button.
   if (!release || stack.isRolledBack) return null;
   const label = `Roll back to release ${release}`;
   return html`<${ActionButton} action="rollback-stack" name=${stack.name} release=${release} label=${label} />`;
@@ -36,7 +36,7 @@ function useBackups(problems) {
   return useCall("volumes.backups", volumes.length ? {} : null, [volumes.join()]).data?.volumes;
 }
 
-/** The button that makes a problem's repair, if that can work. */
+/** The button that repairs a problem, if the repair can work. */
 function Repair({ repair: { kind, target }, backups }) {
   const button = (label) => html`<${ActionButton} action=${kind} name=${target} label=${label} />`;
   if (kind === "rollback-service") return button("Roll back");
@@ -69,7 +69,9 @@ export function ProblemList({ problems }) {
   </ul>`;
 }
 
-/** A card with each problem's cause, its last output and the command that helps. Consequences share their cause's. */
+/**
+ * A card for each problem, with its cause, last output and a command that helps. Consequences join their cause's card.
+ */
 export function ProblemCards({ problems }) {
   const backups = useBackups(problems);
   const cards = [];

@@ -8,7 +8,7 @@ const SAME_WRITE_MS = 2000;
 export const releaseMark = ({ at, number, restored }) =>
   restored ? { at, text: `rollback to ${restored}`, isRollback: true } : { at, text: `release ${number}` };
 
-/** The changes of one service. Its stack's releases will not do: they lack automatic rollbacks and promotions. */
+/** Returns a service's chart marks, from its events. Its stack's releases lack automatic rollbacks and promotions. */
 export function useReleases(service) {
   const changes = useCall("releases", { id: service.id }).data?.releases ?? [];
   const releases = named(stacks, service.stack)?.releases ?? [];

@@ -5,7 +5,7 @@ import { html, useRef } from "./vendor/preact.js";
 
 const backupTime = (at) => `${shortDate(at)} ${new Date(at).getFullYear()}, ${clock(at)}`;
 
-/** Chooses a backup. 0 is the newest, and only its plan lists them all. */
+/** A menu of backups to restore. 0 is the newest, and only the plan for that value lists all backups. */
 export function BackupChoice({ restore, value, onChange }) {
   const times = useRef([]);
   if (restore && !value) times.current = restore.times.toReversed();

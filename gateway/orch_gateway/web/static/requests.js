@@ -1,15 +1,15 @@
-// The requests of a service: its rates in the overview, and its chart.
+// A service's request figures: its rates in the overview, and its chart.
 import { percent } from "./format.js";
 import { Empty } from "./parts.js";
 import { Timeline } from "./timeline.js";
 import { ChartSection } from "./usage.js";
 import { html, useMemo } from "./vendor/preact.js";
 
-/** Two significant digits, or all that come before the point. */
+/** Rounds to two significant digits, or to a whole number from 100 up. */
 const rounded = (value) => (value < 100 ? Number(value.toPrecision(2)) : Math.round(value).toLocaleString("en"));
 const rate = (perSecond) => `${rounded(perSecond)}/s`;
 
-/** The two cells of a service in the overview. They are empty without figures. */
+/** A service's request rate and error share in the overview. The cells are empty without figures. */
 export function RequestCells({ requests, errors }) {
   if (requests === undefined) return html`<span class="requests"></span><span class="failed"></span>`;
   const share = errors && Math.min(1, errors / requests);
@@ -36,7 +36,7 @@ function Chart({ data, marks }) {
 function plotsOf({ requests, errors, median, slow, longest }) {
   const line = (name, look, values) => ({ name, look, first: 0, values });
   const time = (ms) => (ms < 1000 ? `${rounded(ms)} ms` : `${ms < longest ? "" : "over "}${rounded(ms / 1000)} s`);
-  // A red line along the axis would look like trouble.
+  // Errors are drawn as an area, because a red line along the axis would look like trouble.
   const failures = { ...line("errors", "errors", errors), isArea: true };
   const times = [line("median", "c2", median), { ...line("95th percentile", "c3 dashed", slow), short: "95th" }];
   return [

@@ -7,7 +7,7 @@ import { html } from "./vendor/preact.js";
 
 const COLUMNS = ["route", "to", ["requests", "num"], ["errors", "num"], "certificate"];
 
-/** From this share of errors, a route or a revision is not shown as healthy, even before that is a problem. */
+/** Above this share of errors, a route or revision is shown as failing, even before a problem is reported. */
 const NOTABLE_ERRORS = 0.05;
 const hasErrors = (counts) => counts?.errorsRate > NOTABLE_ERRORS * counts?.requestsRate;
 
@@ -17,7 +17,7 @@ export function RouteLink({ route: { name } }) {
   return html`<a href="https://${name}" target="_blank" rel="noreferrer">${name}</a>`;
 }
 
-/** The section for one service or for those of a stack, if they have routes. `id` is that of either. */
+/** The section with the routes of a service or stack, if it has any. `id` is that service's or stack's ID. */
 export function Routes({ services, id }) {
   const routed = services.filter((service) => service.routes.length);
   return routed.length > 0 && html`<${RouteTable} services=${routed} id=${id} />`;

@@ -120,7 +120,7 @@ function factsOf(service) {
 /** For display only: why a task ended, without the advice. */
 const briefReason = (task) => task.reason?.split("; ")[0];
 
-/** Why a task is not simply running. For a replacement, that is the failure of the task before it. */
+/** Returns why a task is not simply running. For a replacement, that is its predecessor's failure. */
 export function taskNote(task) {
   if (taskLook(task) === "failing") return task.reason ?? "its revision fails requests";
   if (task.state !== "restarting") return task.reason;
@@ -136,7 +136,7 @@ export function taskNote(task) {
   return notes.filter(Boolean).join("; ");
 }
 
-/** "running 3 min". */
+/** A task's state and age: "running 3 min". */
 export function TaskState({ task }) {
   return html`${task.state} <span class="dim"><${Age} at=${task.started ?? task.created} /></span>`;
 }

@@ -1,4 +1,4 @@
-// Signing in and out. The token is in the origin's storage: a cookie would also go to every other port of this host.
+// Signing in and out. The token is in localStorage, since a cookie would also go to every other port of this host.
 import { sentence } from "./format.js";
 import { html, useState } from "./vendor/preact.js";
 
@@ -6,7 +6,7 @@ const KEY = "orch-token";
 const SIGNED_OUT = 4401;
 const TIMEOUT_MS = 10_000;
 
-/** There is no session. The message says why, and is empty if the user has never signed in. */
+/** Thrown when there is no session. The message says why, and is empty if the user has never signed in. */
 export class SignedOut extends Error {}
 
 async function post(path, body) {
@@ -29,7 +29,7 @@ async function signIn(code) {
   if (previous) await post("sign-out", { token: previous }).catch(() => {});
 }
 
-/** Returns the code in the address, if there is one, and puts the fragment `instead` in its place. */
+/** Returns the sign-in code in the URL, if there is one, and replaces it with the fragment `instead`. */
 function takeCode(instead) {
   const code = location.hash.match(/^#code=(.*)/)?.[1];
   if (code !== undefined) history.replaceState(null, "", instead || "#/");
@@ -69,7 +69,7 @@ export async function openSocket() {
   });
 }
 
-/** Ends the session in all tabs. If the cluster cannot record that, it says so, and this browser still forgets it. */
+/** Ends the session in all tabs. If the cluster cannot record that, it warns the user, and still forgets the token. */
 export async function signOut() {
   const token = localStorage.getItem(KEY);
   localStorage.removeItem(KEY);

@@ -1,4 +1,4 @@
-// What a user chooses for this browser: the theme, and whether single keys are shortcuts.
+// The settings dialog: the theme, and whether single-key shortcuts are on. They are stored in the browser.
 import { Choice, Dialog } from "./parts.js";
 import { signOut } from "./session.js";
 import { user } from "./state.js";
@@ -32,7 +32,7 @@ export function toggleTheme() {
   theme.value = isDark ? "light" : "dark";
 }
 
-/** `setting` is the signal that holds the choice. */
+/** A labelled choice. `setting` is the signal that holds its value. */
 function Setting({ label, options, setting }) {
   const choose = (value) => (setting.value = value);
   return html`<p class="setting">

@@ -4,12 +4,12 @@ import { signal, useEffect, useState } from "./vendor/preact.js";
 
 /** The gateway sends something every two seconds, so a longer silence means that the connection is dead. */
 const SILENCE_MS = 5000;
-/** Before that, it has to load the cluster. Reconnecting would make it start again. */
+/** The timeout for the first update, while the gateway loads the cluster. Reconnecting would restart that. */
 const LOADING_MS = 30_000;
 const CHECK_MS = 500;
 const LONGEST_PAUSE_MS = 2000;
 
-/** `{state: "connecting" | "open" | "signed-out", reason}`. */
+/** The WebSocket's status: `{state: "connecting" | "open" | "signed-out", reason}`. */
 export const connection = signal({ state: "connecting" });
 
 /** A call that has failed. `kind` is the name of the client's exception, or "Disconnected". */
@@ -45,7 +45,7 @@ export async function connect() {
 async function serve() {
   let watchdog;
   await new Promise((resolve) => {
-    // Timers stand still while the computer sleeps, but this clock continues.
+    // Use the wall clock, because timers stand still while the computer sleeps.
     let limit = LOADING_MS;
     let deadline = Date.now() + limit;
     watchdog = setInterval(() => Date.now() > deadline && resolve(), CHECK_MS);
@@ -106,7 +106,7 @@ export async function call(name, args = {}) {
 
 /**
  * Follows a call that only reads, for as long as the component is shown. It starts again after a reconnection and
- * when `args` or `dependencies` change. `args` of null means no call; a function is asked at each start.
+ * when `args` or `dependencies` change. `args` of null means no call; a function is called at each start.
  * @returns the `CallError` that ended it, or null.
  */
 export function useStream(name, args, onData, dependencies = []) {
@@ -122,7 +122,7 @@ export function useStream(name, args, onData, dependencies = []) {
   return error;
 }
 
-/** Like `useStream`, but returns `{data, error}`: the latest answer for these arguments, or undefined while loading. */
+/** Follows a read-only call, and returns `{data, error}`. `data` is its latest answer, or undefined while loading. */
 export function useCall(name, args = {}, dependencies = []) {
   const key = JSON.stringify([name, args]);
   const [answer, setAnswer] = useState({});

@@ -24,7 +24,7 @@ const BAD_STATUSES = ["failed", "paused", "rolled back"];
 
 const stackProblems = (name) => problems.value.filter((problem) => problem.stacks.includes(name));
 
-/** The user can do nothing about a monitor period, so it is not worth a word of its own. */
+/** A release's status text. The monitor period shows as "in progress", since the user can do nothing about it. */
 const statusOf = ({ status }) => (status === "monitored" ? "in progress" : status);
 
 /** A link to an editor, for those who may deploy. */
@@ -84,7 +84,7 @@ export function Stack({ name, tab = "" }) {
     ["start-stack", "Start", members.some((service) => service.startCommand)],
     ["stop-stack", "Stop", members.some((service) => !service.startCommand)],
   ];
-  // The buttons that come and go are first, so that Remove never takes the place of another.
+  // Buttons that come and go are placed first, so that Remove never moves to where another button was.
   return html`<${Heading} path=${[["stacks", "#/stacks"]]} title=${stack.name}>
       <${RollBackStack} stack=${stack} />
       <${ActionButtons} name=${stack.name} offers=${stopOrStart} />
@@ -119,7 +119,7 @@ function ServiceTable({ services }) {
   <//>`;
 }
 
-/** A mark for each slot, filled when its task has the current revision. */
+/** A service's row, with a mark for each slot that is filled when its task has the current revision. */
 function ServiceRow({ service }) {
   const all = currentTasks(service);
   const isReplaced = (task) => task.slot && all.findLast(({ slot }) => slot === task.slot) !== task;

@@ -68,7 +68,7 @@ function merged(table, changes) {
   return result;
 }
 
-/** Replaces only the services that a change has touched, so that the overview draws only their rows. */
+/** Rebuilds the `tasks` of only the `touched` services, so that the overview redraws only their rows. */
 function withTasks(table, touched) {
   const result = new Map(table);
   for (const id of touched) if (result.has(id)) result.set(id, { ...result.get(id), tasks: [] });
@@ -101,7 +101,7 @@ export const isRunning = (task) => task.state === "running";
 /** A task's state, or "failing" if it runs but its revision fails requests. */
 export const taskLook = (task) => (task.failsRequests && isRunning(task) ? "failing" : task.state);
 
-/** At most `count` tasks. If some must be left out, they are running ones, which are the least interesting. */
+/** Returns at most `count` tasks. Running tasks are the least interesting, and are left out first. */
 export const mostNotable = (all, count) =>
   all.length > count ? all.toSorted((a, b) => isRunning(a) - isRunning(b)).slice(0, count) : all;
 
@@ -110,7 +110,7 @@ export const nodeName = (id) => nodes.value.get(id)?.name ?? id?.slice(0, 12);
 /** A service's name within its stack: "web" for "shop_web". */
 export const shortName = ({ name, stack }) => (name.startsWith(`${stack}_`) ? name.slice(stack.length + 1) : name);
 
-/** "shop_web.2", or "shop_agent.node-1" for a global service. */
+/** A task's name: "shop_web.2", or "shop_agent.node-1" for a global service. */
 export function taskName(task) {
   const service = services.value.get(task.service);
   return service?.mode === "container" ? service.name : `${service?.name}.${task.slot ?? nodeName(task.node) ?? ""}`;

@@ -1,9 +1,9 @@
-// Connects xterm.js to a shell. shell.py describes the messages.
+// Connects an xterm.js terminal to a shell in a task. shell.py describes the messages.
 import { stream } from "./socket.js";
 import { FitAddon } from "./vendor/xterm-fit.js";
 import { Terminal } from "./vendor/xterm.js";
 
-/** A message of input has at most this many bytes, and at most so many messages are unconfirmed. */
+/** Flow control for input: the most bytes in one message, and the most messages that may be unacknowledged. */
 const KEY_BYTES = 8192;
 const WINDOW = 8;
 
@@ -13,8 +13,8 @@ await new Promise((onload, onerror) => {
 });
 
 /**
- * xterm.js makes style elements and style attributes, which the Content-Security-Policy refuses. Until `closed` is
- * aborted, this applies them through the CSS object model. Its option `documentOverride` would miss some of them.
+ * Applies xterm.js's styles through the CSS object model until `closed` is aborted, because the Content-Security-Policy
+ * blocks its style elements and attributes. Its option `documentOverride` would miss some of them.
  */
 function redirectStyles(closed) {
   const create = Document.prototype.createElement.bind(document);

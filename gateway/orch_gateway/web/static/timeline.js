@@ -1,4 +1,4 @@
-// Tasks and curves on one axis of time, so that a memory kill stands above the curve that led to it.
+// A chart of tasks and curves on one time axis, so that an OOM kill appears above the curve that led to it.
 import { clock, plural } from "./format.js";
 import { now } from "./state.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./vendor/preact.js";
@@ -25,7 +25,7 @@ const ARROWS = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1 };
 const KEYS = { ...ARROWS, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
 
 /**
- * The pointer or the arrow keys select a step, whose values are shown and announced.
+ * A chart over time. The pointer or the arrow keys select a step, whose values are shown and announced.
  * @param period `{since, step, steps}` in milliseconds.
  * @param plots `{label, format, base, least, limit, limitName, isComparison, lines}`. The axis reaches at least
  *   `least`. A comparison always states all its values. A line is `{name, short, look, isArea, first, values}`,
@@ -91,7 +91,7 @@ export function Timeline({ period, plots, lanes, marks }) {
     <${Legend} plots=${plots} lanes=${lanes} marks=${shownMarks} since=${since} />`;
 }
 
-/** Explains what the chart has drawn, with samples in the chart's own styles. */
+/** The chart's legend, with samples in the chart's own styles. */
 function Legend({ plots, lanes, marks, since }) {
   const samples = new Map();
   const lines = plots.flatMap((plot) => plot.lines).sort((a, b) => !a.look - !b.look);
@@ -131,7 +131,9 @@ function Cursor({ time, axis: { step, right, x }, top, bottom }) {
     <text x=${middle} y=${bottom + 14} text-anchor="middle" class="value">${clock(time, step % 60e3 > 0)}</text>`;
 }
 
-/** A mark's text gives way to that of a newer one, and is left out if it would no longer stand above its line. */
+/**
+ * Draws the lines of releases and rollbacks. A label shifts for a newer one, or is dropped if it would miss its line.
+ */
 function Marks({ marks, axis: { right, x }, bottom }) {
   let taken = right;
   return marks.map((mark) => {

@@ -1,4 +1,4 @@
-// What nodes, services and tasks use. The gateway asks the nodes only while a page is visible.
+// Resource usage of nodes, services and tasks. The gateway polls the nodes only while a tab is visible.
 import { byName, bytes, clock, cores, plural } from "./format.js";
 import { Choice, Empty, Failure, Loading } from "./parts.js";
 import { CallError, useStream } from "./socket.js";
@@ -30,10 +30,12 @@ export function useFigures(name, args) {
   return { data: data?.error ? undefined : data, error: failure ?? (data?.error && new CallError(data.error)) };
 }
 
-/** `{nodes: {ID: {cpu, memory, disk, diskSize}}, services: {ID: {cpu: [30 minutes], memory}}}`, in cores and bytes. */
+/**
+ * Usage in cores and bytes: `{nodes: {ID: {cpu, memory, disk, diskSize}}, services: {ID: {cpu: [30 min], memory}}}`.
+ */
 export const useUsage = () => useFigures("usage", {}).data ?? NOTHING;
 
-/** `{TASK_ID: {cpu, memory}}` for the running tasks of a service. */
+/** The usage of a service's running tasks: `{TASK_ID: {cpu, memory}}`. */
 export const useTaskUsage = (id) => (useFigures("usage.tasks", { id }).data ?? NOTHING).tasks;
 
 /** A small curve of CPU figures. That of an idle service stays flat. */
@@ -48,7 +50,7 @@ export function Sparkline({ values }) {
   </svg>`;
 }
 
-/** The hours that all charts show, so that those of one view have the same axis. */
+/** How many hours all charts show, so that the charts of one view have the same axis. */
 const hours = signal(1);
 
 /** A section that follows a call for the chosen period, and passes its answer to `draw`. */
@@ -67,7 +69,7 @@ export function ChartSection({ title, call, args, draw }) {
   </section>`;
 }
 
-/** The section with the history of a service, a stack or a node. */
+/** The section with the usage chart of a service, a stack or a node. */
 export function UsageChart({ kind, id, marks = [] }) {
   const draw = (data) => html`<${Chart} kind=${kind} id=${id} data=${data} marks=${marks} />`;
   return html`<${ChartSection} title=${TITLES[kind]} call="usage.chart" args=${{ kind, id }} draw=${draw} />`;
@@ -116,7 +118,7 @@ function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
   }
   const all = withColours(data.lines.map((line) => ({ ...line, name: nameOf(line) })));
   function plot(column, label, format, limit) {
-    // Whatever runs uses some memory, so a step without any has no reading.
+    // Anything that runs uses memory, so a step with zero memory has no reading.
     const values = (line) => line[column].map((value, index) => (line.memory[index] ? value : null));
     const lines = all.map((line) => ({ ...line, values: values(line) }));
     const limitName = kind === "node" ? "total" : "limit";
@@ -130,7 +132,10 @@ function plotsOf(kind, data, [cpuLimit, memoryLimit]) {
   ];
 }
 
-/** The tasks that the cluster knows are live. The nodes also remember older ones, but know less about them. */
+/**
+ * Returns a chart lane for each slot, with a bar for each task. Live tasks are merged with older ones that only the
+ * nodes remember.
+ */
 function lanesOf(service, data) {
   const remembered = data.lines.map(({ task, failure, ...line }) => {
     const title = `${failure ? `Failed (${failure})` : "Finished"} at about ${clock(line.ended, false)}`;
@@ -139,7 +144,7 @@ function lanesOf(service, data) {
   const known = service.tasks.filter((task) => task.started).map((task) => [task.id, task]);
   const byLane = Map.groupBy(new Map([...remembered, ...known]).values(), (task) => task.slot || task.node);
   function bar(task, _, lane) {
-    // A remembered end is rounded up, which must not take it past the start of the next task.
+    // Nodes round a task's end time up. Clamp it to the start of the next task.
     const later = task.title ? lane.map(({ started }) => started).filter((at) => at > task.started) : [];
     const lostAt = task.state === "unreachable" && nodes.value.get(task.node)?.since;
     const ended = hasEnded(task) ? Math.min(task.ended, ...later) : lostAt;

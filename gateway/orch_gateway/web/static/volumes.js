@@ -21,7 +21,7 @@ const LOOKS = {
   orphaned: "wait",
 };
 const keyOf = (copy) => `${copy.name} ${copy.node}`;
-/** Volumes that tie no task to a node, such as anonymous ones, come last. */
+/** Orders copies by name. Volumes that tie no task to a node, such as anonymous ones, come last. */
 const inOrder = (a, b) => (a.state === "-") - (b.state === "-") || byName({ name: keyOf(a) }, { name: keyOf(b) });
 
 /** Returns what a copy's state means, and the command that helps. */
@@ -79,7 +79,7 @@ function Copy({ copy, size, isFirst }) {
   </tr>`;
 }
 
-/** All volumes, or those of the node with the name `node` as a section. */
+/** The view of all volumes, or a section with those of the node named `node`. */
 export function Volumes({ node }) {
   const { data, error } = useCall("volumes", { node }, [isLive.value]);
   const [measured, setMeasured] = useState({});

@@ -19,7 +19,11 @@ from orch_proto.objects_pb2 import Task
 
 
 async def attach_container(request: ApiRequest) -> web.StreamResponse:
-    """Sends earlier output (``logs``), and connects the client to the process until it exits (``stream``)."""
+    """Serves ``docker attach``: connects the client to the standard streams of a container.
+
+    With ``logs``, the earlier output is sent first. With ``stream``, the client stays connected until the process
+    exits.
+    """
     keys = requested_keys(request.text("detachKeys"))
     task = await find_container(request.backend, request.reference)
     wants_only_new_output = request.flag("stream") and not request.flag("logs")
@@ -29,7 +33,7 @@ async def attach_container(request: ApiRequest) -> web.StreamResponse:
     async with AsyncExitStack() as stack:
         process = None
         if request.flag("stream") and not has_ended(task):
-            # The client relies on getting all output that follows the response.
+            # Attach before responding, because the client relies on getting all output that follows the response.
             process = await stack.enter_async_context(
                 request.backend.client.tasks.attach(task.id, stdin=streams["stdin"])
             )
@@ -51,7 +55,7 @@ async def _send_log(request: ApiRequest, task: Task, connection: HijackedConnect
 
 
 async def resize_container(request: ApiRequest) -> web.Response:
-    """Resizes the terminal of the main process, by attaching to it briefly."""
+    """Resizes the terminal of a container's main process, by attaching to the process briefly."""
     size = requested_size(request)
     task = await running_container(request)
     async with request.backend.client.tasks.attach(task.id, size=size):

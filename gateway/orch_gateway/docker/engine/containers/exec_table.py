@@ -14,7 +14,7 @@ from orch_proto.node_pb2 import ExecCall
 
 @dataclass(slots=True)
 class ExecInstance:
-    """A command that a client has prepared. It runs at most once."""
+    """A ``docker exec`` command that a client has created. It can be started at most once."""
 
     owner: Principal
     container_id: str
@@ -25,7 +25,7 @@ class ExecInstance:
     is_started: bool = False
     #: The connection to the command while it runs.
     process: Process | None = None
-    #: Waits for the exit of a detached command.
+    #: The asyncio task that waits for a detached command to exit.
     follower: asyncio.Task[None] | None = None
     exit_code: int | None = None
 
@@ -37,11 +37,13 @@ class ExecTable:
         self._instances: dict[str, ExecInstance] = {}
 
     def add(self, instance: ExecInstance) -> str:
-        """Stores an instance and returns its ID. A full table forgets an idle instance of the client with the most.
+        """Stores an exec instance and returns its new ID.
+
+        If the table is full, an instance that is not running is evicted, from the client that has the most of them.
 
         Raises:
             InvalidArgument: the command is too large.
-            ResourceExhausted: all instances are running.
+            ResourceExhausted: the table is full, and all instances are running.
         """
         if instance.command.ByteSize() > defaults.GATEWAY_EXEC_BYTES:
             why = f"its arguments and environment exceed {defaults.GATEWAY_EXEC_BYTES} bytes"
@@ -57,14 +59,17 @@ class ExecTable:
         return key
 
     def get(self, principal: Principal, key: str) -> ExecInstance:
-        """Returns one of a client's instances, or raises `NotFound`."""
+        """Returns the exec instance with the ID `key`. Raises `NotFound` unless `principal` created it."""
         instance = self._instances.get(key)
         if instance is None or instance.owner != principal:
             raise NotFound(f"No such exec instance: {key}")
         return instance
 
     def limit_followers(self) -> None:
-        """Stops following the oldest detached commands, because each occupies one of its node's calls."""
+        """Stops waiting for the oldest detached commands once more than the limit are being followed.
+
+        Each command that is followed occupies one of the limited calls to its node.
+        """
         followers = [each.follower for each in self._instances.values() if each.follower and each.process]
         for follower in followers[: -defaults.GATEWAY_DETACHED_EXECS]:
             follower.cancel()

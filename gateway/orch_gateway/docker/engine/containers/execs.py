@@ -1,4 +1,7 @@
-"""Runs commands in containers. As in Docker, a command outlives the connection that started it."""
+"""The endpoints of ``docker exec``, which run commands in containers.
+
+As in Docker, a command keeps running after the connection that started it has closed.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,14 @@ from orch_gateway.docker.streams import HijackedConnection, hijack
 from orch_model.templates.placeholders import container_id
 from orch_proto.node_pb2 import ExecCall
 
-#: The status of a command that could not be run, as in a shell.
+#: The exit codes for a command that cannot be executed or is not found, as in a shell.
 _CANNOT_RUN: Final = 126
 _NOT_FOUND: Final = 127
 _table: Final = ExecTable()
 
 
 async def create_exec(request: ApiRequest) -> web.Response:
-    """Prepares a command."""
+    """Creates an exec instance for a running container, and responds with its ID. Nothing runs yet."""
     body = await request.document()
     task = await running_container(request, allow_paused=False)
     if not body.texts("Cmd"):
@@ -72,7 +75,7 @@ def _read_console_size(body: Document, command: ExecCall) -> None:
 
 
 async def start_exec(request: ApiRequest) -> web.StreamResponse:
-    """Runs a prepared command, connected to the client or detached."""
+    """Starts the command of an exec instance, either attached to the client's connection or detached."""
     body = await request.document()
     instance = _table.get(request.backend.principal, request.reference)
     is_detached, tty = body.flag("Detach"), body.flag("Tty")
@@ -125,7 +128,10 @@ async def _running(backend: Backend, instance: ExecInstance) -> AsyncIterator[Pr
 
 
 async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
-    """Returns once the command has started, and records its exit status in the background."""
+    """Starts an exec command without attaching to it, and records its exit code in the background.
+
+    Returns as soon as the command has started.
+    """
     instance.command.interactive = False
     async with AsyncExitStack() as starting:
         process = await starting.enter_async_context(_running(backend, instance))
@@ -144,7 +150,10 @@ async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
 
 
 async def resize_exec(request: ApiRequest) -> web.Response:
-    """Resizes a command's terminal. The request may overtake the one that starts the command."""
+    """Resizes the terminal of an exec command.
+
+    The request may arrive before the command has started, so the size is also stored for the start.
+    """
     instance = _table.get(request.backend.principal, request.reference)
     size = requested_size(request)
     instance.command.rows, instance.command.columns = size
@@ -154,7 +163,7 @@ async def resize_exec(request: ApiRequest) -> web.Response:
 
 
 async def inspect_exec(request: ApiRequest) -> web.Response:
-    """Describes a command. Its exit status is known by the time its stream ends."""
+    """Responds with the details of an exec instance, including its exit code once its stream has ended."""
     instance = _table.get(request.backend.principal, request.reference)
     command = instance.command
     program, *arguments = command.command

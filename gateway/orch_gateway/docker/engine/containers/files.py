@@ -1,4 +1,7 @@
-"""Copies, compares, exports and commits the files of containers. Readers are denied: files hold secrets."""
+"""The endpoints for a container's files: ``docker cp``, ``diff``, ``export`` and ``commit``.
+
+All of them need the deploy role, even to read, because a container's files can contain secrets.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from orch_proto.objects_pb2 import Task
 from orch_support.text import base_name
 
 _CHUNK_BYTES: Final = 128 * 1024
-#: The bits of Go's ``fs.FileMode``.
+#: Maps Unix file types to the bits of Go's ``fs.FileMode``.
 _GO_TYPES: Final = {
     stat.S_IFDIR: 1 << 31,
     stat.S_IFLNK: 1 << 27,
@@ -39,12 +42,12 @@ _GO_FLAGS: Final = {stat.S_ISUID: 1 << 23, stat.S_ISGID: 1 << 22, stat.S_ISVTX: 
 
 
 async def stat_path(request: ApiRequest) -> web.Response:
-    """Describes a path in a header."""
+    """Responds with the name, size and mode of a path in a container, encoded in a response header."""
     return web.Response(headers=await _stat_header(request, await _container(request)))
 
 
 async def get_archive(request: ApiRequest) -> web.StreamResponse:
-    """Sends a file or directory as a tar archive."""
+    """Sends a file or directory of a container as a tar archive, for ``docker cp``."""
     task = await _container(request)
     path = _path(request)
     chunks = request.backend.client.tasks.copy_from(task.id, path, contents_only=path.endswith("/."))
@@ -52,7 +55,10 @@ async def get_archive(request: ApiRequest) -> web.StreamResponse:
 
 
 async def put_archive(request: ApiRequest) -> web.Response:
-    """Extracts a tar archive into a directory. As in Docker, the files keep the archive's owners."""
+    """Extracts the tar archive in the request's body into a directory of a container.
+
+    As in Docker, the files keep the owners that the archive gives them.
+    """
     task = await _container(request)
     await request.backend.client.tasks.copy_to(task.id, _path(request), _body(request), keep_owners=True)
     return web.Response()
@@ -72,14 +78,14 @@ async def _body(request: ApiRequest) -> AsyncGenerator[bytes]:
 
 
 async def list_changes(request: ApiRequest) -> web.Response:
-    """Lists the paths that differ from the image."""
+    """Lists the paths in a container that differ from its image, for ``docker diff``."""
     task = await _container(request)
     changes = await request.backend.client.tasks.changes(task.id)
     return web.json_response([{"Path": change.path, "Kind": change.kind} for change in changes])
 
 
 async def export_container(request: ApiRequest) -> web.StreamResponse:
-    """Sends the root file system as a tar archive."""
+    """Sends a container's root file system as a tar archive, for ``docker export``."""
     task = await _container(request)
     return await stream_bytes(request, request.backend.client.tasks.export(task.id), "application/x-tar")
 

@@ -27,7 +27,8 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_support.clock import now_unix_ms
 
 _CACHED_IMAGES: Final = 128
-#: Image IDs and configurations by node and digest. They never change.
+#: A cache of each image's ID and configuration, by node ID and image reference. Only references with a digest are
+#: cached, because their content never changes.
 _images: Final[dict[tuple[str, str], tuple[str, Document]]] = {}
 _volume_directories: Final[dict[str, str]] = {}
 
@@ -54,7 +55,7 @@ async def list_containers(request: ApiRequest) -> web.Response:
 
 
 async def inspect_container(request: ApiRequest) -> web.Response:
-    """Describes one container."""
+    """Responds with the details of one container, for ``docker inspect``."""
     [container] = await describe(request.backend, [await find_settled_container(request)])
     details = container.details()
     if sources := container.task.spec.standalone.volumes_from:
@@ -66,9 +67,10 @@ async def inspect_container(request: ApiRequest) -> web.Response:
 
 
 async def _has_mounts_of(backend: Backend, task: Task, source: str) -> bool:
-    """Returns whether ``--volumes-from`` would add nothing to a container.
+    """Returns whether a container already has a mount at every path where the container `source` has one.
 
-    Its creator can name any source, and a tool that recreates it may have more rights.
+    Only then is `source` reported in ``VolumesFrom``. A container's creator can name any source, and a tool with more
+    rights that recreates the container would otherwise give it that source's volumes.
     """
     own = {mount.target for mount in task.spec.container.mounts if mount.source}
     with suppress(OrchError):
@@ -78,7 +80,10 @@ async def _has_mounts_of(backend: Backend, task: Task, source: str) -> bool:
 
 
 async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedContainer]:
-    """Collects the images and network names of tasks that are on the same node."""
+    """Returns each task with the node, network and image details needed to show it as a container.
+
+    All tasks must be on the same node.
+    """
     if not tasks:
         return []
     node = NodeFacts(tasks[0].node_id, "")

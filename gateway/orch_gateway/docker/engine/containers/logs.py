@@ -23,16 +23,16 @@ from orch_support.text import is_decimal
 
 @dataclass(frozen=True, slots=True)
 class LogFormat:
-    """How a client wants its lines."""
+    """The format in which a client has asked for log lines, with methods that encode them."""
 
     tty: bool
     timestamps: bool = False
     details: bool = False
-    #: Empty for a container, which has no details.
+    #: The service's ID, for the ``details`` prefix of each line. It is empty for a container's log, which has none.
     service_id: str = ""
 
     def encode(self, line: LogLine) -> bytes:
-        """Returns a line as one frame."""
+        """Encodes a log line, with the requested prefixes, as one frame of Docker's output stream."""
         prefix = f"{timestamp(line.timestamp_unix_ns)} " if self.timestamps else ""
         if self.details:
             ids = {"node": line.node_id, "service": self.service_id, "task": line.task_id} if self.service_id else {}
@@ -42,14 +42,14 @@ class LogFormat:
         return frame(kind, prefix.encode() + text, tty=self.tty)
 
     def encode_error(self, error: OrchError) -> bytes:
-        """Returns the frame that ends a failed stream."""
+        """Encodes an error as the last frame of a log stream that has failed."""
         return frame(FrameKind.ERROR, f"{error}\n".encode(), tty=self.tty)
 
 
 async def container_logs(request: ApiRequest) -> web.StreamResponse:
     """Streams the log of a container."""
     task = await find_container(request.backend, request.reference)
-    # As in Docker, nobody waits for the next run.
+    # As in Docker, following the log of a stopped container does not wait for its next start.
     may_follow = not is_standalone(task) or task.desired_state >= TASK_STATE_RUNNING
     return await _respond(request, task.id, "", tty=task.spec.container.tty, may_follow=may_follow)
 
@@ -61,7 +61,7 @@ async def task_logs(request: ApiRequest) -> web.StreamResponse:
 
 
 async def service_logs(request: ApiRequest) -> web.StreamResponse:
-    """Streams the logs of a service's tasks. Following includes the tasks that start later."""
+    """Streams the logs of all tasks of a service. With ``follow``, tasks that start later are included."""
     service = await request.backend.client.services.get(request.reference)
     return await _respond(request, service.id, service.id, tty=service.spec.task.container.tty)
 
@@ -89,19 +89,20 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat, *, follow: 
         until_unix_ms=until_ns // 10**6 + 1 if until_ns else 0,
         stdout=request.flag("stdout"),
         stderr=request.flag("stderr"),
-        reconnect=request.backend.is_manager,  # a daemon has no leader to wait for
+        reconnect=request.backend.is_manager,  # without a manager, there is no leader to reconnect to
     )
     async with aclosing(batches):
         async for lines in batches:
-            # The docker command rejects a line without a task. Like Swarm, report missing nodes at the end.
+            # A line without a task reports an unreachable node, and the docker command would reject it. Like Swarm,
+            # report such nodes in an error at the end.
             for line in lines:
                 if line.notice in (LOG_NOTICE_EXPIRED, LOG_NOTICE_UNSEARCHED):
-                    continue  # Docker has lost those lines too, and reports no error.
+                    continue  # Docker does not report lines that are gone as an error either.
                 if not line.task_id:
                     problems[line.node_id] = line.line.decode(errors="replace")
                 elif problems and follow:
-                    problems.pop(line.node_id, None)  # it has returned
-            # The request has milliseconds, but Docker's limits are in nanoseconds.
+                    problems.pop(line.node_id, None)  # the node is reachable again
+            # orch filters by milliseconds, but Docker's `since` and `until` are in nanoseconds, so filter again.
             selected = [line for line in lines if line.task_id and line.timestamp_unix_ns >= since_ns]
             if until_ns:
                 selected = [line for line in selected if line.timestamp_unix_ns <= until_ns]

@@ -29,12 +29,15 @@ _TEMPORARY_NAME: Final = re.compile("(?P<id>[0-9a-f]{12})_(?P<name>.+)")
 
 
 def has_container(task: Task) -> bool:
-    """Returns whether a task appears as a container."""
+    """Returns whether the Docker API shows a task as a container.
+
+    A standalone container always appears. A service's task appears from when it has a container until that is removed.
+    """
     return is_standalone(task) or (bool(task.status.container.container_id) and not task.container_removed)
 
 
 async def local_containers(backend: Backend) -> list[Task]:
-    """Returns the containers of this node, newest first."""
+    """Returns the latest task of each container on this node, with the newest container first."""
     node_id = (await backend.node_info()).node_id
     tasks = await backend.client.tasks.list(node=node_id) if node_id else []
     tasks.sort(key=lambda task: task.meta.created_at_unix_ms)
@@ -43,10 +46,10 @@ async def local_containers(backend: Backend) -> list[Task]:
 
 
 def own_name(backend: Backend, name: str) -> str:
-    """Returns the name under which a container is stored.
+    """Converts a container name from a Docker client into the name under which orch stores it.
 
-    While Compose replaces a container, it calls the new one ``ID_NAME``. That is not one of a team's names, so
-    its members get ``NAME_ID``.
+    The leading slash is removed. In addition, while Compose replaces a container, it calls the new one ``ID_NAME``. A
+    team's names must start with the team's name, so for a team member this becomes ``NAME_ID``.
     """
     name = name.removeprefix("/")
     team = stated_name(backend.principal.team)
@@ -58,19 +61,19 @@ def own_name(backend: Backend, name: str) -> str:
 
 
 async def find_container(backend: Backend, reference: str) -> Task:
-    """Returns a container by name, ID or ID prefix.
+    """Returns the task behind a container's name, ID or ID prefix.
 
-    A manager also finds the containers of other nodes, by name or by at least a short ID.
+    On a manager, the containers of other nodes are found too, by name or by at least a short ID.
 
     Raises:
         NotFound: the client can see no such container.
         InvalidArgument: the reference is ambiguous.
-        Unavailable: only a manager could tell.
+        Unavailable: the container was not found, but only a manager could tell whether it exists.
     """
     reference = own_name(backend, reference)
     names_of = _all_names_of if may_be_id(reference) else _names_of
     found = best_matches(reference, await local_containers(backend), names_of)
-    # A local container may be named like the ID, or the full name, of a task on another node.
+    # Even a local match is not final: its name may equal the ID, or the full name, of a task on another node.
     has_id = may_be_id(reference.rpartition(".")[2])
     local_ids = {container_id(task) for task in found}
     may_be_elsewhere = (has_id or not found) and reference not in local_ids
@@ -87,7 +90,11 @@ async def find_container(backend: Backend, reference: str) -> Task:
 
 
 async def _find_in_cluster(backend: Backend, reference: str, *, has_id: bool) -> Task | None:
-    """Asks the manager. It also accepts short names such as ``web.1``, which are not names of containers."""
+    """Asks the manager for the container with this name or ID on any node, and returns None if none has it.
+
+    The manager also resolves short task names such as ``web.1``. Those matches are discarded, because they are not
+    container names.
+    """
     try:
         task = await backend.client.tasks.get(reference)
     except NotFound:
@@ -102,7 +109,10 @@ async def _find_in_cluster(backend: Backend, reference: str, *, has_id: bool) ->
 
 @contextmanager
 def restarting(key: str) -> Iterator[None]:
-    """Marks the container with a `container_key` as being restarted by a client of this gateway."""
+    """Marks a container as being restarted through this gateway, for the duration of the block.
+
+    `key` is the container's `container_key`. `find_settled_container` waits for the block to end.
+    """
     _restarts[key] = done = asyncio.Event()
     try:
         yield
@@ -113,9 +123,10 @@ def restarting(key: str) -> Iterator[None]:
 
 
 async def find_settled_container(request: ApiRequest) -> Task:
-    """Returns the container in the request's path, but not between the two runs of a restart.
+    """Returns the container in the request's path, first waiting for a restart in progress to finish.
 
-    An attached ``compose up`` inspects a container that has died, and ends if it seems to stay stopped.
+    An attached ``compose up`` inspects a container as soon as it dies, and exits if the container seems to stay
+    stopped.
     """
     task = await find_container(request.backend, request.reference)
     done = _restarts.get(container_key(task))
@@ -130,12 +141,18 @@ def _names_of(task: Task) -> Names:
 
 
 def _all_names_of(task: Task) -> Names:
-    """Adds the IDs that ``orch`` prints for a standalone container. The ID of a service's task must mean the task."""
+    """Returns a container's names and IDs, including those that ``orch`` prints for a standalone one.
+
+    A service's task gets no additional IDs, because its ID must refer to that task alone.
+    """
     return task_names(task) if is_standalone(task) else _names_of(task)
 
 
 async def running_container(request: ApiRequest, *, allow_paused: bool = True) -> Task:
-    """Returns the container in the request's path like `find_container`. Responds with 409 unless it is running."""
+    """Returns the container in the request's path, or raises a 409 `ApiError` if it is not running.
+
+    A paused container counts as running unless `allow_paused` is false.
+    """
     task = await find_container(request.backend, request.reference)
     if is_restarting(task):
         raise ApiError(409, f"container {task_name(task)} is restarting; see why with docker logs")
@@ -147,7 +164,7 @@ async def running_container(request: ApiRequest, *, allow_paused: bool = True) -
 
 
 async def wait_until(backend: Backend, task: Task, condition: Callable[[Task], bool]) -> Task:
-    """Waits until a task meets a condition or is deleted, and returns its last known version."""
+    """Polls a task until it meets a condition or is deleted, and returns the task as last seen."""
     delay_s = _FIRST_POLL_S
     while not condition(task):
         await asyncio.sleep(delay_s)

@@ -1,4 +1,4 @@
-"""What attach and exec share: connecting a client to a process, and terminal sizes."""
+"""Helpers for attach and exec: forwarding a process's streams, and parsing detach keys and sizes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ MAX_TERMINAL_SIZE: Final = 65535
 async def forward_streams(
     process: Process, connection: HijackedConnection, keys: bytes, *, stdin: bool, stdout: bool, stderr: bool
 ) -> None:
-    """Connects the selected streams of a process to a client until the process exits or the client types `keys`."""
+    """Forwards the selected standard streams between a process and a client's hijacked connection.
+
+    Returns when the process exits, or when the client types the detach sequence `keys`.
+    """
     if stdin:
         process.feed(_forward_input(process, connection, DetachKeys(keys if process.has_terminal else b"")))
     async for chunk in process.output():
@@ -38,7 +41,11 @@ async def _forward_input(process: Process, connection: HijackedConnection, keys:
 
 
 def requested_keys(text: str) -> bytes:
-    """Returns the detach keys of a request, or the default ones. Raises `InvalidArgument` if one is unknown."""
+    """Parses a request's detach keys, such as ``ctrl-p,ctrl-q``, into bytes. "" gives the default keys.
+
+    Raises:
+        InvalidArgument: a key is unknown.
+    """
     try:
         return parse_keys(text or DEFAULT_KEYS)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""All endpoints of this package."""
+"""Collects the routes of all container endpoints in this package into one tuple."""
 
 from typing import Final
 

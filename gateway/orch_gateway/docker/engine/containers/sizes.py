@@ -1,4 +1,4 @@
-"""The disk space that containers use."""
+"""Measures the disk space that containers use, for ``docker ps --size`` and ``docker system df``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orch_proto.objects_pb2 import Task
 
 
 class ContainerSizes:
-    """The sizes of one node's writable layers and images."""
+    """The measured sizes of the containers' writable layers and of the images on one node."""
 
     def __init__(self, measured: DiskUsageResult, images: Iterable[ImageSummary]) -> None:
         self._layer_bytes = next(usage.item_bytes for usage in measured.usages if usage.kind == "Containers")
@@ -22,7 +22,7 @@ class ContainerSizes:
 
     @classmethod
     async def measure(cls, backend: Backend, node_id: str = "") -> Self:
-        """Asks a node, by default this one."""
+        """Asks a node for the sizes of its containers and images. The default is this node."""
         images = backend.client.images
         node_id = node_id or await backend.node_id()
         measured = await images.disk_usage(node=node_id, only_containers=True)
@@ -33,6 +33,6 @@ class ContainerSizes:
         return self._layer_bytes.get(container_key(task), 0)
 
     def of(self, container: DescribedContainer) -> Json:
-        """Returns the size fields of a container, in bytes."""
+        """Returns Docker's ``SizeRw`` (the writable layer) and ``SizeRootFs`` (with the image) in bytes."""
         own_bytes = self.layer_bytes(container.task)
         return {"SizeRw": own_bytes, "SizeRootFs": own_bytes + self._image_bytes.get(container.image_id, 0)}

@@ -1,4 +1,8 @@
-"""Creates and controls containers outside any service, and connects them to networks."""
+"""The endpoints that create, start, stop and remove standalone containers, and change their networks.
+
+A standalone container is one from ``docker run``, which is not part of a service. `stop_remove` has the corresponding
+handlers for the tasks of services.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +34,19 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, Mount
 
-#: The docker command derives its exit status from these words.
+#: Text to append to a start error, by exit code. The docker command derives its own exit code from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
 
-#: Returns None to leave the request to the handler for the tasks of services.
+#: A handler for a standalone container. It returns None to pass the request on to the handler for services' tasks.
 _Operation = Callable[[ApiRequest, Container], Awaitable[web.StreamResponse | None]]
 
 
 def either(for_standalone: _Operation, for_task: Handler) -> Handler:
-    """Returns a handler that depends on the kind of the container in the request's path."""
+    """Returns a handler that dispatches on whether the request's container is standalone or a task.
+
+    A standalone container goes to `for_standalone`, and needs a manager. `for_task` serves the tasks of services, and
+    any request for which `for_standalone` returns None.
+    """
 
     async def handle(request: ApiRequest) -> web.StreamResponse:
         task = await find_container(request.backend, request.reference)
@@ -53,7 +61,7 @@ def either(for_standalone: _Operation, for_task: Handler) -> Handler:
 
 
 async def create(request: ApiRequest) -> web.Response:
-    """Creates a container on this node, and responds once it is ready to start."""
+    """Creates a standalone container on this node, and responds once it is ready to start."""
     backend = request.backend
     node = await request.backend.node_info()
     backend.require_manager(f'To run a container here, use "orch run --node {node.hostname} IMAGE" on a manager')
@@ -71,14 +79,17 @@ async def create(request: ApiRequest) -> web.Response:
             return web.json_response(
                 {"Id": docker_id(container.id), "Warnings": warnings + container.warnings}, status=201
             )
-    except NotFound as error:  # After a 404, the client would pull the image.
+    except NotFound as error:  # A 404 would make the client pull the image.
         raise ApiError(400, str(error)) from error
     except AlreadyExists as error:
         raise await _name_conflict(backend, name) from error
 
 
 async def _name_conflict(backend: Backend, name: str) -> ApiError:
-    """Returns the error for a name that is taken. Clients look for the start of Docker's message."""
+    """Returns the 409 error for a container name that is already in use.
+
+    The message starts like Docker's, because clients match on it.
+    """
     used_by = "a service"
     with suppress(OrchError):
         if key := await backend.client.containers.find_id(name):
@@ -109,12 +120,15 @@ async def _refuse_task(request: ApiRequest) -> web.Response:
 
 
 async def _mounts_from(backend: Backend, node_id: str, source: str) -> list[Mount]:
-    """Returns the mounts for ``--volumes-from CONTAINER[:ro]``. The manager admits them like any others."""
+    """Returns the mounts that ``--volumes-from CONTAINER[:ro]`` copies from another container.
+
+    They become ordinary mounts of the new container, so the manager's admission checks apply to them.
+    """
     reference, _, mode = source.partition(":")
     what = f"cannot use the volumes of {source}"
     try:
         task = await find_container(backend, reference)
-    except NotFound as error:  # After a 404, the client would pull the image.
+    except NotFound as error:  # A 404 would make the client pull the image.
         raise InvalidArgument(what, str(error)) from error
     if task.node_id != node_id or mode not in ("", "ro", "rw"):
         raise InvalidArgument(what, "expected a container on this node, optionally followed by :ro or :rw")
@@ -125,7 +139,7 @@ async def _mounts_from(backend: Backend, node_id: str, source: str) -> list[Moun
 
 
 async def _require_image(backend: Backend, node_id: str, image: str) -> None:
-    """Raises `NotFound` unless some node has the image. The client then pulls it with its own credentials."""
+    """Raises `NotFound` if no node has the image, so that the client pulls it with its own credentials."""
     if not image:
         raise InvalidArgument("cannot create the container", "no image was given")
     with suppress(NotFound):
@@ -138,7 +152,10 @@ async def _require_image(backend: Backend, node_id: str, image: str) -> None:
 
 
 async def next_run(backend: Backend, task: Task) -> Task:
-    """Returns the task that the next start of a stopped container will run, so that a client can attach to it."""
+    """Prepares the next run of a stopped standalone container, and returns that run's task.
+
+    This lets a client attach to the container before starting it.
+    """
     backend.require_manager()
     async with backend.client.containers.open(task) as container:
         await container.prepare()
@@ -152,7 +169,10 @@ async def _start(_request: ApiRequest, container: Container) -> web.Response:
 
 
 async def _started(starting: Awaitable[None]) -> web.Response:
-    """As in Docker, a command that cannot run is the client's error, and any other failure is the server's."""
+    """Awaits a container's start, and responds with 204 or raises the error that Docker would give.
+
+    A command that cannot be executed is a client error (400). Any other failure to start is a server error (500).
+    """
     try:
         await starting
     except ContainerNotStartedError as error:
@@ -170,7 +190,7 @@ async def _start_task(request: ApiRequest) -> web.Response:
 
 
 async def stop(request: ApiRequest, container: Container) -> web.Response:
-    """Stops a container, which then stays stopped whatever its restart policy is."""
+    """Stops a standalone container, which then stays stopped regardless of its restart policy."""
     if not container.is_running:
         return web.Response(status=304)
     await container.stop(**_stop_options(request))
@@ -178,13 +198,17 @@ async def stop(request: ApiRequest, container: Container) -> web.Response:
 
 
 async def restart(request: ApiRequest, container: Container) -> web.Response:
-    """Stops a container if it is running, and starts it."""
+    """Restarts a standalone container, or just starts it if it is not running."""
     with restarting(container.id):
         return await _started(container.restart(**_stop_options(request)))
 
 
 async def kill(request: ApiRequest, container: Container) -> web.Response | None:
-    """As in Docker, keeps a container from restarting after SIGKILL or its stop signal."""
+    """Handles the part of ``docker kill`` that concerns a standalone container's restart policy.
+
+    As in Docker, the container is not restarted after SIGKILL or its stop signal. SIGKILL, or any signal while the
+    container waits for a restart, stops it here. Otherwise this returns None, and `kill_container` sends the signal.
+    """
     number = signal_number(request.text("signal") or "KILL")
     task = container.task
     if not container.is_running or not number:
@@ -201,7 +225,7 @@ async def kill(request: ApiRequest, container: Container) -> web.Response | None
 
 
 async def remove(request: ApiRequest, container: Container) -> web.Response | None:
-    """Removes a container with its files and its log."""
+    """Removes a standalone container with its files and its log. A running one needs ``force``."""
     if request.flag("link"):
         return None
     if container.is_running and not request.flag("force"):
@@ -234,7 +258,11 @@ async def prune(request: ApiRequest) -> web.Response:
 
 
 async def wait(request: ApiRequest, container: Container) -> web.StreamResponse | None:
-    """Sends the headers at once, and the exit code when the condition is met."""
+    """Serves ``docker wait`` for a standalone container.
+
+    The headers are sent at once, and the exit code follows when the requested condition is met. Returns None for an
+    unknown condition, which `wait_container` then refuses.
+    """
     condition = request.text("condition") or "not-running"
     if condition not in {"not-running", "next-exit", "removed"}:
         return None
@@ -251,7 +279,10 @@ def _stop_options(request: ApiRequest) -> dict[str, Any]:
 
 
 async def change_networks(request: ApiRequest) -> web.Response:
-    """Connects or disconnects a standalone container. The name of a service is accepted too, and updates it."""
+    """Connects a standalone container to a network, or disconnects it, depending on the request's path.
+
+    The name of a service is accepted in place of a container, and updates that service.
+    """
     backend = request.backend
     body = await request.document()
     member = await _network_member(backend, body.text("Container"))
@@ -265,7 +296,10 @@ async def change_networks(request: ApiRequest) -> web.Response:
 
 
 async def _network_member(backend: Backend, reference: str) -> str:
-    """Returns the ID of a standalone container or a service."""
+    """Returns the ID of the standalone container or service whose networks are to be changed.
+
+    A service's task is refused with 403, because only the whole service can be changed.
+    """
     try:
         task = await find_container(backend, reference)
     except NotFound as no_container:

@@ -1,4 +1,8 @@
-"""Pauses, signals, stops, awaits and removes containers. A service replaces a container that has exited."""
+"""The endpoints that pause, signal, stop, restart, wait for and remove containers.
+
+The handlers here are for the tasks of services, where the service replaces a container that has exited. The routes send
+most requests for standalone containers to `standalone_lifecycle` first.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +27,9 @@ from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
 
-#: How long to wait until a change on the node is visible to the client's next request.
+#: How long a handler waits for the node to report a change, so that the client's next request sees it.
 _REPORT_TIMEOUT_S: Final = 5.0
-#: Stands for the unlimited grace period of ``t=-1``.
+#: The longest grace period, which is also used for the unlimited one of ``t=-1``.
 _LONGEST_GRACE_S: Final = 86_400
 _WAIT_CONDITIONS: Final[dict[str, Callable[[Task], bool]]] = {
     "not-running": has_ended,
@@ -46,7 +50,7 @@ async def set_paused(request: ApiRequest, *, paused: bool) -> web.Response:
 
 
 async def kill_container(request: ApiRequest) -> web.Response:
-    """Sends a signal to the main process. After SIGKILL, waits for the exit."""
+    """Sends a signal to a container's main process. After SIGKILL, also waits for the container to exit."""
     task = await running_container(request)
     if await request.backend.client.tasks.kill(task.id, request.text("signal")) is not None:
         await _await_report(request.backend, task, has_ended)
@@ -54,7 +58,7 @@ async def kill_container(request: ApiRequest) -> web.Response:
 
 
 async def stop_container(request: ApiRequest) -> web.Response:
-    """Sends the stop signal, and SIGKILL after the grace period."""
+    """Stops the container of a service's task with its stop signal, and SIGKILL after the grace period."""
     task = await find_container(request.backend, request.reference)
     if not is_running(task):
         return web.Response(status=304)
@@ -63,7 +67,10 @@ async def stop_container(request: ApiRequest) -> web.Response:
 
 
 async def restart_container(request: ApiRequest) -> web.Response:
-    """Stops a container so that its service replaces it, because a task never runs twice."""
+    """Restarts a service's container by stopping it, so that the service starts a replacement task.
+
+    A task never runs twice, so the response is 409 if the service would not replace it.
+    """
     task = await find_container(request.backend, request.reference)
     always_restarts = task.spec.restart.condition not in {RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE}
     would_be_replaced = is_running(task) and always_restarts and not task.HasField("job_iteration")
@@ -78,7 +85,10 @@ async def restart_container(request: ApiRequest) -> web.Response:
 
 
 async def wait_container(request: ApiRequest) -> web.StreamResponse:
-    """Sends the headers at once, and the exit status when the condition is met."""
+    """Serves ``docker wait`` for a service's task.
+
+    The headers are sent at once, and the exit code follows when the requested condition is met.
+    """
     condition = _WAIT_CONDITIONS.get(request.text("condition") or "not-running")
     if condition is None:
         raise InvalidArgument("invalid condition", "", f"use one of {', '.join(_WAIT_CONDITIONS)}")
@@ -99,7 +109,10 @@ async def wait_container(request: ApiRequest) -> web.StreamResponse:
 
 
 async def remove_container(request: ApiRequest) -> web.Response:
-    """Removes a container from the lists. Its task stays in the service's history."""
+    """Serves ``docker rm`` for a service's task, by hiding its container from the container lists.
+
+    The task stays in the service's history. With ``force``, a running container is killed first.
+    """
     backend = request.backend
     task = await find_container(backend, request.reference)
     if request.flag("link"):
@@ -108,7 +121,7 @@ async def remove_container(request: ApiRequest) -> web.Response:
         if not request.flag("force"):
             raise ApiError(409, f"cannot remove {task_name(task)}: it is running; stop it first or use --force")
         await _end(backend, task, backend.client.tasks.kill(task.id))
-    # The node deletes the files automatically. Only a manager can record that the entry is unwanted too.
+    # The node deletes the container's files automatically, but only a manager can mark it as removed.
     if backend.is_manager:
         with suppress(NotFound):
             await backend.client.tasks.remove_container(task.id)
@@ -118,7 +131,7 @@ async def remove_container(request: ApiRequest) -> web.Response:
 
 
 async def _stop(request: ApiRequest, task: Task) -> None:
-    """Stops a container with the parameters of a stop or restart request."""
+    """Stops a task's container with the signal and timeout from a stop or restart request."""
     backend = request.backend
     grace_ms = None
     if request.text("t"):
@@ -128,7 +141,10 @@ async def _stop(request: ApiRequest, task: Task) -> None:
 
 
 async def _end(backend: Backend, task: Task, ending: Awaitable[object]) -> None:
-    """Awaits a call that ends a container. It is not an error if the container exits on its own first."""
+    """Awaits a call that stops or kills a container, and then waits briefly for the exit to be reported.
+
+    If the call fails because the container has already exited, the error is ignored.
+    """
     try:
         await ending
     except (FailedPrecondition, NotFound):
@@ -142,7 +158,7 @@ async def _await_report(backend: Backend, task: Task, condition: Callable[[Task]
     try:
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
             await wait_until(backend, task, condition)
-    except (TimeoutError, Unavailable):  # The node has acted, whether or not a manager has been notified.
+    except (TimeoutError, Unavailable):  # The node has made the change, even if no manager knows of it yet.
         return False
     return True
 

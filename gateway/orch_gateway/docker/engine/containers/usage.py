@@ -26,7 +26,7 @@ _EMPTY_TABLES: Final = ("io_serviced", "io_queue", "io_service_time", "io_wait_t
 
 
 async def list_processes(request: ApiRequest) -> web.Response:
-    """Lists the processes like ``ps -ef`` on the node."""
+    """Lists a container's processes for ``docker top``, as ``ps -ef`` on the node would show them."""
     task = await running_container(request)
     if request.text("ps_args") not in {"", "-ef"}:
         raise InvalidArgument("ps options are not supported", "orch does not run ps", "omit them, or use orch top")
@@ -52,7 +52,10 @@ def _process_row(process: ContainerProcess, parent_pid: int) -> list[str]:
 
 
 async def container_stats(request: ApiRequest) -> web.StreamResponse:
-    """Sends one sample, or one every second until the container exits."""
+    """Sends a container's resource usage for ``docker stats``.
+
+    By default it streams one sample every second until the container exits. With ``stream=0`` it sends a single sample.
+    """
     backend = request.backend
     task = await find_container(backend, request.reference)
     if request.flag("stream", default=True):
@@ -78,12 +81,12 @@ async def _samples(backend: Backend, task: Task) -> AsyncGenerator[Json]:
 
 
 async def _sample(backend: Backend, task: Task) -> TaskStats:
-    """Returns the counters, which are empty if the container is not running."""
+    """Returns a container's current resource counters, or empty ones if it is not running."""
     return await backend.client.tasks.stats(task) or TaskStats()
 
 
 def stats_document(task: Task, current: TaskStats, previous: TaskStats) -> Json:
-    """Returns a sample in the form that Docker uses with cgroup v2."""
+    """Converts two successive samples of a container's usage into Docker's stats JSON for cgroup v2."""
     transferred = (("read", current.block_read_bytes), ("write", current.block_write_bytes))
     return {
         "id": container_id(task),
@@ -129,7 +132,7 @@ def _cpu(task: Task, sample: TaskStats) -> Json:
             "usage_in_kernelmode": sample.cpu_system_ns,
             "usage_in_usermode": sample.cpu_user_ns,
         },
-        # The time of all CPUs, idle time included. Clients use only its differences.
+        # The total time of all CPUs, including idle time. Clients only use differences between samples.
         "system_cpu_usage": uptime_ms * 10**6 * sample.node_cpus,
         "online_cpus": sample.node_cpus,
         "throttling_data": {
