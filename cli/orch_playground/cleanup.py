@@ -54,7 +54,7 @@ def cgroup_directories(cgroup: str) -> list[Path]:
 
 
 def processes_in_cgroups(cgroup: str) -> Iterator[ProcessId]:
-    """Yields every process in a cgroup subtree, and thaws them so that they can be killed."""
+    """Yields every process in a cgroup subtree, and thaws frozen cgroups so that their processes can be killed."""
     for root in cgroup_directories(cgroup):
         for directory, _, files in os.walk(root):
             for name in _THAWING.keys() & set(files):

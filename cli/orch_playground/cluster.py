@@ -35,7 +35,7 @@ _JOIN_ATTEMPTS: Final = 3
 
 
 async def wait_for_daemons(playground: PlaygroundRecord, nodes: Iterable[NodeLayout]) -> None:
-    """Waits until the daemons of ``nodes`` respond.
+    """Waits until the daemon on each of the given playground nodes responds.
 
     Raises:
         FailedPrecondition: A daemon exited.
@@ -55,7 +55,7 @@ async def _run_concurrently(coroutines: Iterable[Coroutine[Any, Any, None]]) -> 
 
 
 async def wait_for_etcd(playground: PlaygroundRecord) -> None:
-    """Waits until every member of a new etcd has a leader.
+    """Waits until every member of a playground's new etcd cluster has a leader. Returns at once without etcd.
 
     Raises:
         FailedPrecondition: A member exited.
@@ -70,7 +70,9 @@ async def wait_for_etcd(playground: PlaygroundRecord) -> None:
         await wait_for_daemons(playground, layout.etcd_members)
         for member in layout.etcd_members:
             await daemon.wait_for(member.hostname, partial(find_obstacle, member))
-            disk.sync(member)  # etcd does not sync the certificate that it generates for its peers
+            # etcd does not sync the certificate that it generates for its peers, so a simulated power cut would lose
+            # it.
+            disk.sync(member)
 
 
 async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
@@ -103,7 +105,13 @@ async def bootstrap(playground: PlaygroundRecord, *, on_etcd: bool) -> None:
 
 
 async def add_worker(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLayout) -> None:
-    """Joins a node through a manager, and waits until it is ready. Other nodes may be down. Raises as `bootstrap`."""
+    """Joins a playground node to the cluster as a worker through `manager`, and waits until the node is ready.
+
+    Other nodes may be down meanwhile.
+
+    Raises:
+        OrchError: The node's daemon or the manager exited, or a request was rejected.
+    """
 
     async def find_obstacle() -> str:
         for each in await list_nodes(manager):
@@ -139,7 +147,7 @@ async def _connect_daemon(node: NodeLayout) -> AsyncIterator[Daemon]:
         async with connect_daemon(str(node.manager_socket), on_notice=report) as connected:
             yield connected
     except FailedPrecondition as error:
-        # The daemon's advice does not apply, because a playground that fails to start is removed.
+        # Replace the daemon's advice, which does not apply because a playground that fails to start is removed.
         raise daemon.start_error(node, error.why or error.what) from error
 
 
@@ -150,7 +158,7 @@ def no_manager_error(name: str, further_advice: str = "") -> FailedPrecondition:
 
 
 async def _join(playground: PlaygroundRecord, node: NodeLayout, manager: NodeLayout) -> None:
-    """Joins a node through a manager.
+    """Joins a playground node to the cluster with a join token from `manager`, retrying a few times.
 
     The node cannot tell a slow manager on another node from a dead one, so it may give up. The attempt is then repeated
     once the manager responds again.
@@ -191,7 +199,7 @@ async def list_nodes(node: NodeLayout) -> list[objects_pb2.Node]:
 
 
 async def _missing_members(playground: PlaygroundRecord, client: Client) -> str:
-    """Says how many nodes and managers are ready, or returns an empty string if all are."""
+    """Returns a progress message such as "2/3 nodes ready, 1/3 managers", or "" once the whole cluster is ready."""
     state = await client.cluster.info()
     ready = state.nodes_by_state["ready"] + state.nodes_by_state["unhealthy"]
     managers = sum(member.reachable and not member.learner for member in state.members)

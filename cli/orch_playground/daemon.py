@@ -27,7 +27,7 @@ _CALL_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.02
 _SHOWN_LOG_LINES: Final = 15
 
-#: Processes by their node and their name in messages, such as "manager".
+#: The processes that `while_alive` watches. Each key is a node and the process's name for messages, such as "manager".
 Processes = dict[tuple[NodeLayout, str], ProcessId]
 
 # Set the hostname in the UTS namespace, so that every process on the node sees it.
@@ -51,9 +51,11 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
         *(tools.find("unshare"), "--uts", "--", "sh", "-c", _NAMED_START, node.hostname),
         *(etcd.command(playground.layout, node) if node.is_etcd else _orchd_command(playground, node)),
     ]
-    environment = {**os.environ, ACME_DIRECTORY_VARIABLE: ACME_OFF}  # also for a cluster that is created later
+    # The variable also applies to a cluster that is created later.
+    environment = {**os.environ, ACME_DIRECTORY_VARIABLE: ACME_OFF}
     environment.setdefault(LOCAL_CLIENTS_VARIABLE, str(playground.layout.gateway))
-    environment.setdefault(IGNORED_DISK_VARIABLE, str(node.state_dir.parent))  # it has the shared images
+    # The host's disk, which has the shared images, must not count as disk pressure on a node.
+    environment.setdefault(IGNORED_DISK_VARIABLE, str(node.state_dir.parent))
     environment.setdefault(POOL_HEADROOM_VARIABLE, str(_POOL_HEADROOM_BYTES))
     with node.log_file.open("ab") as log:
         process = subprocess.Popen(
@@ -100,7 +102,9 @@ def report(text: str) -> None:
 
 @contextlib.asynccontextmanager
 async def while_alive(processes: Processes) -> AsyncIterator[None]:
-    """Interrupts the block as soon as one of the processes exits. The block may add processes.
+    """Watches playground processes during the block, and interrupts the block with an error if one of them exits.
+
+    The block may add further processes to the dict.
 
     Raises:
         FailedPrecondition: A process exited.
@@ -120,9 +124,11 @@ async def while_alive(processes: Processes) -> AsyncIterator[None]:
 
 
 async def wait_for(subject: str, find_obstacle: Callable[[], Awaitable[str]]) -> None:
-    """Polls until `find_obstacle` returns an empty string, and tells the user at intervals what it has returned.
+    """Polls `find_obstacle` until it returns "", which means that `subject` is ready.
 
-    There is no time limit, because a busy machine can exceed any limit. Call this inside `while_alive`.
+    Any other result says why the subject is not ready yet, and is printed for the user at intervals. There is no
+    timeout, because a busy machine can exceed any limit. Call this inside `while_alive`, so that the wait ends if a
+    process dies.
     """
     obstacle = "no response"
     with waiting_for(subject, lambda text: report(f"{text}: {obstacle}")):
@@ -137,7 +143,7 @@ async def wait_for(subject: str, find_obstacle: Callable[[], Awaitable[str]]) ->
 
 
 async def wait_until_responsive(node: NodeLayout, identity: ProcessId) -> None:
-    """Waits until the daemon responds on its socket, or a member of etcd listens.
+    """Waits until a playground node's orchd responds on its socket, or until an etcd member listens on its port.
 
     Raises:
         FailedPrecondition: The daemon exited.
@@ -155,7 +161,7 @@ async def wait_until_responsive(node: NodeLayout, identity: ProcessId) -> None:
 
 
 async def info(node: NodeLayout) -> daemon_pb2.NodeInfoResponse | None:
-    """Returns the daemon's node info, or None if it does not respond in time."""
+    """Queries a playground node's orchd for its node info. Returns None if orchd is down or does not respond."""
     identity = record.daemon_of(node)
     if identity is None or not identity.is_alive() or identity.is_stopped():
         return None

@@ -1,8 +1,8 @@
-"""Forwards Ethernet frames between nodes and the bridge after a delay.
+"""The delay line: a process that adds latency by forwarding frames between playground nodes and the bridge.
 
-Many kernels are built without netem, so the delay is implemented in user space. The process runs in the switch's
-namespace: ``python -m orch_playground.delay_line NODE=DELAY_MS,JITTER_MS …``. It prints ``ready`` once its TAP devices
-exist, and runs until it is killed, which removes them.
+Many kernels are built without netem, so the delay is implemented in user space. The process runs in the network
+namespace of the playground's bridge, as ``python -m orch_playground.delay_line NODE=DELAY_MS,JITTER_MS …``. It prints
+``ready`` once its TAP devices exist, and runs until it is killed, which removes them.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class DelayQueue:
 
     @property
     def next_due_s(self) -> float | None:
-        """The time at which the next frame is due, if any."""
+        """The monotonic time at which the next frame must be sent, or None if the queue is empty."""
         return self._waiting[0][0] if self._waiting else None
 
 
@@ -92,7 +92,7 @@ def open_tap(name: str) -> int:
 
 
 def open_packet_socket(port: str) -> socket.socket:
-    """Opens a packet socket on a node's switch port."""
+    """Opens a raw packet socket on the switch's end of a node's link, to read and write the node's frames."""
     link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     link.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
     link.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
@@ -104,10 +104,10 @@ def open_packet_socket(port: str) -> socket.socket:
 
 
 def serve(nodes: dict[str, tuple[float, float]]) -> None:
-    """Forwards frames until the process is killed.
+    """Forwards the frames of the given nodes in both directions with a delay, until the process is killed.
 
     Args:
-        nodes: Delay and jitter in seconds, by port name.
+        nodes: The delay and jitter in seconds, by the name of each node's switch port.
     """
     rng = random.Random()  # noqa: S311 - not used for security
     poll = select.epoll()
@@ -136,7 +136,7 @@ def serve(nodes: dict[str, tuple[float, float]]) -> None:
 
 
 def _receive_batch(receive: Callable[[], bytes], queue: DelayQueue) -> bool:
-    """Queues a limited batch of frames. Returns False if the interface is gone."""
+    """Reads a limited batch of frames from an interface into a delay queue. Returns False if the interface is gone."""
     try:
         for _ in range(_BATCH_FRAMES):
             queue.enqueue(receive(), time.monotonic())
@@ -148,7 +148,7 @@ def _receive_batch(receive: Callable[[], bytes], queue: DelayQueue) -> bool:
 
 
 def main() -> None:
-    """Parses the command line and forwards frames."""
+    """Runs the delay line for the NODE=DELAY_MS,JITTER_MS arguments on the command line."""
     nodes = {}
     for word in sys.argv[1:]:
         port, _, times = word.partition("=")

@@ -1,4 +1,4 @@
-"""Injects latency by inserting the delay line between nodes and the bridge."""
+"""Adds network latency to playground nodes, by passing their traffic through the `delay_line` process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_support.units import parse_duration_ns
 
 _KILL_TIMEOUT_S: Final = 5.0
 _MAX_DELAY_MS: Final = 60_000.0
-#: Disables segmentation offload, so that each packet is a separate frame.
+#: The `gso_max_segs` of a delayed node. It disables segmentation offload, so that each packet is a separate frame.
 _ONE_SEGMENT: Final = 1
 _SEGMENTS: Final = 65_535
 
@@ -41,7 +41,9 @@ def parse_milliseconds(text: str) -> float:
 
 
 def apply(layout: Layout, delays: Mapping[str, Delay]) -> None:
-    """Replaces all delays. Frames in flight are lost.
+    """Sets the network delays of a playground's nodes to `delays`, by hostname, and removes all other delays.
+
+    This restarts the delay line process, so frames in flight are lost.
 
     Raises:
         FailedPrecondition: The host cannot create TAP devices.
@@ -83,5 +85,5 @@ def _start(layout: Layout, slow: Mapping[str, Delay]) -> None:
 
 
 def is_delay_line_running(layout: Layout) -> bool:
-    """Returns whether the delay line is running. Without it, delayed nodes are unreachable."""
+    """Returns whether the process that delays packets is running. Without it, delayed nodes are unreachable."""
     return bool(in_network_namespace(layout.switch_path))

@@ -1,6 +1,7 @@
-"""A node's disk: a sparse ext4 image mounted on its state directory, so that a power cut can drop unsynced data.
+"""A playground node's disk: a sparse ext4 image that is mounted on the node's state directory.
 
-`mount -o loop` sets the autoclear flag, so the kernel frees the loop device together with the last mount.
+Having its own file system lets a node lose its unsynced data in a simulated power cut. `mount -o loop` sets the
+autoclear flag, so the kernel frees the loop device together with the last mount.
 """
 
 from __future__ import annotations
@@ -72,7 +73,11 @@ def mount(node: NodeLayout) -> None:
 
 
 def drop_unsynced_data(node: NodeLayout) -> None:
-    """Shuts the node's file system down without flushing data or journal. Never touches any other file system."""
+    """Discards the data that a playground node has not synced to its disk, as a power cut would.
+
+    It shuts the node's ext4 file system down without flushing its data or journal. It does nothing if the node has no
+    disk image, and never touches any other file system.
+    """
     try:
         descriptor = os.open(node.state_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError:
@@ -86,7 +91,7 @@ def drop_unsynced_data(node: NodeLayout) -> None:
 
 
 def sync(node: NodeLayout) -> None:
-    """Writes everything to the node's disk, as an orderly shutdown does."""
+    """Flushes all pending writes to a playground node's disk and btrfs pool, as an orderly shutdown does."""
     for point in (node.state_dir / _POOL, node.state_dir):
         if point.is_mount():
             tools.attempt("sync", "--file-system", str(point))
@@ -94,7 +99,7 @@ def sync(node: NodeLayout) -> None:
 
 @contextlib.contextmanager
 def removing_pool_devices(nodes: Iterable[NodeLayout]) -> Iterator[None]:
-    """Removes the loop devices of the nodes' btrfs pools, after the block has unmounted them."""
+    """Wraps a block that unmounts the nodes' btrfs pools, and removes the pools' loop devices after it."""
     files = (node.state_dir / _LOOPBACK_IMAGE for node in nodes)
     names = {
         device.name for file in files for device in Path("/sys/block").glob("loop*") if _is_backed_by(file, device)
@@ -109,7 +114,9 @@ def removing_pool_devices(nodes: Iterable[NodeLayout]) -> Iterator[None]:
 
 
 def remount(node: NodeLayout) -> None:
-    """Remounts a disk after it was shut down and unmounted, which replays its journal.
+    """Mounts a node's disk again after a simulated power cut, which replays the file system's journal.
+
+    The disk must have been shut down and unmounted first.
 
     Raises:
         OrchError: The mount failed.

@@ -1,4 +1,4 @@
-"""A playground's etcd: its certificates, the command line of a member, and a member's state."""
+"""Supports a playground's etcd cluster: creates its certificates and command lines, and queries its members."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ FOLLOWER: Final = "follower"
 
 
 def endpoint(member: NodeLayout) -> str:
-    """Returns the URL at which a member serves clients."""
+    """Returns the URL at which a member of the playground's etcd serves clients."""
     return f"https://{member.address}:{CLIENT_PORT}"
 
 
 def datastore_spec(layout: Layout) -> DatastoreSpec:
-    """Returns the endpoints and the client's files, which are valid on the host and on every node."""
+    """Returns the endpoints and client TLS files with which orch connects to the playground's etcd.
+
+    The file paths are valid on the host and on every node.
+    """
     return DatastoreSpec(
         endpoints=[endpoint(member) for member in layout.etcd_members],
         ca_file=str(layout.etcd_certificates / "ca.pem"),
@@ -62,7 +65,10 @@ def environment(layout: Layout) -> dict[str, str]:
 
 
 def create_certificates(layout: Layout) -> None:
-    """Creates a CA, and a certificate for the members and one for their clients. The CA's key is discarded."""
+    """Creates the TLS files of a playground's etcd: a CA, a server certificate and a client certificate.
+
+    The CA's key is discarded.
+    """
     now_ms = time.time_ns() // 1_000_000
     validity = {"now_unix_ms": now_ms, "lifetime_ms": defaults.ROOT_CERTIFICATE_LIFETIME_MS}
     authority = certificates.new_authority("etcd", now_unix_ms=now_ms)
@@ -87,7 +93,9 @@ def _write_private(path: Path, content: bytes) -> None:
 
 
 def command(layout: Layout, member: NodeLayout) -> list[str]:
-    """Returns a member's command line. etcd reads all other settings from ``ETCD_*`` variables.
+    """Returns the command line that starts a member of the playground's etcd.
+
+    etcd reads all other settings from ``ETCD_*`` environment variables.
 
     Raises:
         FailedPrecondition: etcd is not installed.
@@ -101,20 +109,24 @@ def command(layout: Layout, member: NodeLayout) -> list[str]:
         *("--client-cert-auth", "--trusted-ca-file", str(files / "ca.pem")),
         *("--listen-peer-urls", peers[member.hostname], "--initial-advertise-peer-urls", peers[member.hostname]),
         *("--peer-auto-tls", "--initial-cluster", ",".join(f"{name}={url}" for name, url in peers.items())),
-        # The JSON gateway would present the server's certificate as a client, and be refused for ever.
+        # Disable etcd's JSON gateway, which would present the server's certificate as a client certificate and be
+        # refused for ever.
         *("--enable-grpc-gateway=false", "--logger", "zap"),
     ]
 
 
 def is_listening(member: NodeLayout) -> bool:
-    """Returns whether a member has opened its port. It responds only once it has been part of a quorum."""
+    """Returns whether an etcd member accepts TCP connections on its client port.
+
+    No request is sent, because a member answers requests only once it has been part of a quorum.
+    """
     with socket.socket() as connection:
         connection.settimeout(_CALL_TIMEOUT_S)
         return connection.connect_ex((str(member.address), CLIENT_PORT)) == 0
 
 
 def state(layout: Layout, member: NodeLayout) -> str:
-    """Returns `LEADER`, `FOLLOWER`, or why the member is neither."""
+    """Returns an etcd member's state, read from its metrics: `LEADER`, `FOLLOWER`, or why it is neither."""
     spec = datastore_spec(layout)
     context = ssl.create_default_context(cafile=spec.ca_file)
     context.load_cert_chain(spec.cert_file, spec.key_file)

@@ -28,14 +28,17 @@ class Delay:
 
 @dataclass(frozen=True)
 class Faults:
-    """The active partitions and delays."""
+    """The network faults that are currently injected into a playground: partitions, and delays by hostname."""
 
     cuts: Cuts = frozenset()
     delays: dict[str, Delay] = field(default_factory=dict)
 
 
 def load(layout: Layout) -> Faults:
-    """Returns the active faults. There are none if the file is missing, as after a host reboot."""
+    """Returns the network partitions and delays that are active in a playground, from its faults file.
+
+    There are none if the file is missing, as after a host reboot.
+    """
     try:
         content = json.loads(layout.faults_file.read_text(encoding="utf-8"))
         return Faults(
@@ -47,7 +50,7 @@ def load(layout: Layout) -> Faults:
 
 
 def save(layout: Layout, faults: Faults) -> None:
-    """Saves the faults atomically."""
+    """Atomically writes a playground's active partitions and delays to its faults file."""
     content = {
         "cuts": sorted(faults.cuts),
         "delays": {node: [delay.delay_ms, delay.jitter_ms] for node, delay in faults.delays.items()},

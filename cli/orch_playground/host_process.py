@@ -1,4 +1,7 @@
-"""Processes that serve a playground on the host's loopback address, until it is removed."""
+"""Starts and stops a playground's two background processes on the host: the web UI and the route forwarder.
+
+Both serve on the host's loopback address, and run until the playground is removed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from orch_playground.processes import ProcessId, identify
 from orch_playground.routes import ADDRESSES_FILE
 from orch_support.interpreter import PYTHON_MODULE
 
-#: "page" is the web UI. The names are part of the names of a playground's files.
+#: The name of a host process, where "page" is the web UI. The names are part of the names of a playground's files.
 Name = Literal["page", "routes"]
 
 
@@ -24,7 +27,10 @@ class _Running(NamedTuple):
 
 
 def start(layout: Layout, name: Name, command: Sequence[str], listening: socket | None = None) -> None:
-    """Starts a process, with a listening socket as its standard input if there is one. Needs `record.lock`."""
+    """Starts one of a playground's host processes in the background, and records its PID and port.
+
+    If `listening` is given, that socket becomes the process's standard input. The caller must hold `record.lock`.
+    """
     stdin = listening.fileno() if listening else subprocess.DEVNULL
     with (layout.state_root / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(command, stdin=stdin, stdout=log, stderr=log, cwd="/", start_new_session=True)
@@ -35,7 +41,10 @@ def start(layout: Layout, name: Name, command: Sequence[str], listening: socket 
 
 
 def follow_routes(layout: Layout) -> None:
-    """Starts the process that forwards the host's ports while there are routes, unless it is running."""
+    """Ensures that the process which forwards the host's ports 80 and 443 to a playground's routes is running.
+
+    It also gives that process the current list of node addresses.
+    """
     with record.lock(layout):
         addresses = " ".join(str(node.address) for node in layout.nodes)
         (layout.run_root / ADDRESSES_FILE).write_text(addresses, encoding="ascii")
@@ -44,13 +53,13 @@ def follow_routes(layout: Layout) -> None:
 
 
 def port(layout: Layout, name: Name) -> int:
-    """Returns the port of a process's socket, or 0 if it is not running."""
+    """Returns the port on which one of a playground's host processes listens, or 0 if it is not running."""
     running = _running(layout, name)
     return running.port if running else 0
 
 
 def stop_all(layout: Layout) -> None:
-    """Kills the processes."""
+    """Kills a playground's background processes on the host: the web UI and the route forwarder."""
     for name in get_args(Name):
         if running := _running(layout, name):
             running.identity.kill()

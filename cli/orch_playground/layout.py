@@ -17,9 +17,9 @@ DEFAULT_NAME: Final = "playground"
 NAME_VARIABLE: Final = "ORCH_PLAYGROUND"
 #: Near the end of Docker's 172.x address pools, so rarely in use. Overlaps are rejected.
 DEFAULT_SUBNET: Final = IPv4Network("172.31.250.0/24")
-#: Nodes are numbered from 1 and take the addresses after this one.
+#: The offset of the nodes' addresses in the subnet: node N, counting from 1, gets the address at this offset plus N.
 _FIRST_NODE_OFFSET: Final = 10
-#: The same for the members of etcd, which follow the host.
+#: The offset of the etcd members' addresses in the subnet. They directly follow the host's address.
 _FIRST_ETCD_OFFSET: Final = 1
 _ETCD_MEMBERS: Final = 3
 #: Keeps socket paths such as "/run/orch-NAME/node-100/manager.sock" within the 108-byte limit for Unix sockets.
@@ -43,7 +43,7 @@ def check_room(subnet: IPv4Network, node_count: int) -> None:
 
 @dataclass(frozen=True)
 class NodeLayout:
-    """The names, paths and address of a node, or of a member of etcd."""
+    """The names, paths and IP address of one simulated host in a playground: a node or an etcd member."""
 
     number: int
     hostname: str
@@ -57,7 +57,7 @@ class NodeLayout:
 
     @property
     def daemon_name(self) -> str:
-        """The program that the node starts when it is powered on."""
+        """The name of the executable that the node starts when it is powered on: "orchd" or "etcd"."""
         return "etcd" if self.is_etcd else "orchd"
 
     @property
@@ -77,27 +77,27 @@ class NodeLayout:
 
     @property
     def disk_image(self) -> Path:
-        """The file system image that is mounted on the state directory; missing if the node uses a plain directory."""
+        """The ext4 image file for the node's state directory. It does not exist if the node uses a plain directory."""
         return self.state_dir.with_suffix(".disk")
 
     @property
     def log_file(self) -> Path:
-        """The daemon's log."""
+        """The path of the log file of the node's daemon."""
         return self.state_dir / f"{self.daemon_name}.log"
 
     @property
     def daemon_socket(self) -> Path:
-        """The daemon's API socket."""
+        """The path of the Unix socket on which the node's orchd serves its API."""
         return self.run_dir / "orchd.sock"
 
     @property
     def docker_socket(self) -> Path:
-        """The socket of the Docker Engine API."""
+        """The path of the Unix socket on which the node serves the Docker Engine API."""
         return self.run_dir / "docker.sock"
 
     @property
     def manager_socket(self) -> Path:
-        """The manager's API socket."""
+        """The path of the Unix socket on which the node's manager serves its API."""
         return self.run_dir / "manager.sock"
 
     @property
@@ -107,12 +107,12 @@ class NodeLayout:
 
     @property
     def metrics_address(self) -> str:
-        """The node's metrics endpoint when metrics are exposed."""
+        """The HOST:PORT at which the node serves its metrics, if the playground exposes metrics."""
         return f"{self.address}:{defaults.NODE_METRICS_PORT}"
 
     @property
     def manager_metrics_address(self) -> str:
-        """The manager's metrics endpoint when metrics are exposed."""
+        """The HOST:PORT at which the node's manager serves its metrics, if the playground exposes metrics."""
         return f"{self.address}:{defaults.MANAGER_METRICS_PORT}"
 
 
@@ -151,32 +151,32 @@ class Layout:
 
     @property
     def run_root(self) -> Path:
-        """Sockets and runtime state, on tmpfs."""
+        """The directory, on a tmpfs, that contains the playground's sockets and runtime state."""
         return playgrounds.run_root(self.name)
 
     @property
     def state_root(self) -> Path:
-        """Images, logs, the cluster's state and the record."""
+        """The directory with the playground's persistent files: images, logs, the cluster's state and the record."""
         return Path(f"/var/lib/orch-{self.name}")
 
     @property
     def record(self) -> Path:
-        """The file that holds the playground's options. It is written first and removed last."""
+        """The JSON file with the playground's options. It is the first thing created, and the last removed."""
         return self.state_root / "playground.json"
 
     @property
     def images(self) -> Path:
-        """The shared image store."""
+        """The directory of the image store that the playground's nodes can share."""
         return self.state_root / "images"
 
     @property
     def etcd_certificates(self) -> Path:
-        """The certificates and keys of etcd and its clients."""
+        """The directory with the TLS certificates and keys of the playground's etcd and its clients."""
         return self.state_root / "etcd-tls"
 
     @property
     def scrape_file(self) -> Path:
-        """The Prometheus configuration, written when metrics are exposed."""
+        """The Prometheus configuration file for scraping the playground, which is written if metrics are exposed."""
         return self.state_root / "prometheus.yml"
 
     @property
@@ -191,12 +191,12 @@ class Layout:
 
     @property
     def host_link(self) -> str:
-        """The host's end of the veth pair that connects it to the switch."""
+        """The name of the host's end of the veth pair that connects the host to the playground's bridge."""
         return playgrounds.host_link(self.name)
 
     @property
     def switch(self) -> str:
-        """The network namespace of the bridge that joins the nodes."""
+        """The name of the network namespace that contains the bridge between the playground's nodes."""
         return f"orch-{self.name}-switch"
 
     @property
@@ -206,29 +206,29 @@ class Layout:
 
     @property
     def table(self) -> str:
-        """The nftables table that masquerades the nodes' outbound traffic."""
+        """The name of the host's nftables table that masquerades the nodes' outbound traffic."""
         return f"orch_playground_{self.name.replace('-', '_')}"
 
     @property
     def gateway(self) -> IPv4Address:
-        """The host's address on the bridge."""
+        """The host's IP address on the playground's bridge, which is the nodes' default gateway."""
         return self.subnet[1]
 
     @property
     def nodes(self) -> tuple[NodeLayout, ...]:
-        """Every node, in order."""
+        """The layouts of the playground's nodes, in order of their numbers."""
         return tuple(self._host(number, is_etcd=False) for number in range(1, self.node_count + 1))
 
     @property
     def etcd_members(self) -> tuple[NodeLayout, ...]:
-        """Every member of etcd, in order."""
+        """The layouts of the playground's etcd members, in order. Empty if the playground has no etcd."""
         if not self.has_etcd:
             return ()
         return tuple(self._host(number, is_etcd=True) for number in range(1, _ETCD_MEMBERS + 1))
 
     @property
     def hosts(self) -> tuple[NodeLayout, ...]:
-        """Everything that is connected to the switch: the nodes, then the members of etcd."""
+        """The layouts of all simulated hosts in the playground: first the nodes, then the etcd members."""
         return self.nodes + self.etcd_members
 
     def _host(self, number: int, *, is_etcd: bool) -> NodeLayout:

@@ -36,7 +36,7 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on
     try:
         network.check_free(layout)
     except OrchError:
-        # What is in the way was there before, so this must not call `down`.
+        # The conflicting resource existed before this call, so do not call `down`, which would remove it.
         layout.record.unlink()
         layout.state_root.rmdir()
         raise
@@ -66,7 +66,9 @@ def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool, on
 
 
 def add(name: str, *, join: bool) -> NodeLayout:
-    """Starts a further node and, with `join`, waits until it is a ready worker of the cluster.
+    """Adds a node to a running playground, starts it, and returns its layout.
+
+    With `join`, the node also joins the cluster as a worker, and the call waits until it is ready.
 
     Raises:
         OrchError: The subnet is full, no manager responds, or the node failed to start or to join.

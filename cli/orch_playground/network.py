@@ -22,7 +22,7 @@ if sys.platform != "win32":
 _LINKS: Final = Path("/sys/class/net")
 _ROUTES: Final = Path("/proc/net/route")
 _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
-#: Interfaces inside the switch.
+#: The names of the bridge, and of its port for the host, inside the switch's network namespace.
 BRIDGE: Final = "bridge"
 _HOST_PORT: Final = "host"
 #: Stops br_netfilter, if loaded, from passing bridged packets through IP rules and connection tracking.
@@ -36,9 +36,9 @@ _PLAYGROUNDS_KEY: Final = "users"
 
 
 def overlapping_route(table: str, subnet: IPv4Network, own_link: str) -> str | None:
-    """Describes the first route that overlaps ``subnet``, or returns None.
+    """Returns the first host route that overlaps ``subnet``, as "NETWORK on INTERFACE", or None if there is none.
 
-    ``table`` is the content of /proc/net/route. The default route is ignored.
+    ``table`` is the content of /proc/net/route. The default route and the routes on ``own_link`` are ignored.
     """
     for line in table.splitlines()[1:]:
         link, destination, _, _, _, _, _, mask = line.split()[:8]
@@ -54,7 +54,7 @@ def overlapping_route(table: str, subnet: IPv4Network, own_link: str) -> str | N
 
 
 def check_free(layout: Layout) -> None:
-    """Checks that the playground's names and addresses are available.
+    """Checks that a new playground's interface name, namespace names and subnet are not in use on the host.
 
     Raises:
         FailedPrecondition: One of them is in use.
@@ -105,7 +105,8 @@ def create_switch(layout: Layout) -> None:
 def create_node(layout: Layout, node: NodeLayout) -> None:
     """Creates a node's namespace and connects it to the switch."""
     tools.run("ip", "netns", "add", node.namespace)
-    # A namespace inherits the host's setting, and its node would take itself for a router.
+    # Turn forwarding off. The namespace inherits the host's setting, and the node would otherwise assume that it is a
+    # router.
     tools.inside(node.namespace_path, "sh", "-c", f"echo 0 > {_FORWARD}")
     commands = (
         "link set lo up",
@@ -119,7 +120,7 @@ def create_node(layout: Layout, node: NodeLayout) -> None:
 
 
 def remove_node(node: NodeLayout) -> None:
-    """Removes a node's namespace, and with it its links. The node's processes must be gone."""
+    """Removes a playground node's network namespace and its links. The node's processes must have exited."""
     if node.namespace_path.exists():
         # The kernel destroys namespaces asynchronously. Deleting the link frees the port name immediately.
         tools.attempt("ip", "-netns", node.namespace, "link", "delete", "eth0")
@@ -140,7 +141,10 @@ table ip {layout.table} {{
 
 
 def _forward_rules(layout: Layout) -> str:
-    """Returns rules that forward only for playgrounds (orb-*), for a node on this host (orn-*), and within a bridge."""
+    """Returns nftables rules that keep the host from becoming a general router once IP forwarding is enabled.
+
+    They allow forwarding only for playgrounds (orb-*), for an orch node on this host (orn-*), and within a bridge.
+    """
     return f"""\
 table ip {layout.table} {{
   set bridges {{ type ifname . ifname; flags dynamic, timeout; timeout 1m; }}
@@ -159,7 +163,7 @@ table ip {layout.table} {{
 
 
 def remove(layout: Layout) -> None:
-    """Removes whatever remains of the network. The nodes' processes must have exited."""
+    """Removes whatever remains of a playground's network from the host. The nodes' processes must have exited."""
     for node in layout.hosts:
         remove_node(node)
     if (_LINKS / layout.host_link).exists():

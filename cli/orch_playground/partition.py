@@ -36,7 +36,7 @@ table bridge {_TABLE} {{
 
 
 def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
-    """Returns all the links that the expressions cut.
+    """Parses partition expressions, and returns the (source, target) hostname pairs whose traffic they block.
 
     - ``A,B|C`` blocks traffic between the groups. Other nodes keep their links.
     - ``A,B>C`` blocks traffic from A and B to C only.
@@ -81,7 +81,7 @@ def _refuse_overlap(groups: Sequence[Sequence[str]], expression: str) -> None:
 
 
 def apply(layout: Layout, cuts: Cuts) -> None:
-    """Replaces the current partition atomically.
+    """Atomically replaces a playground's network partition, so that only the traffic in `cuts` is dropped.
 
     Raises:
         OrchError: The kernel rejected the rules.
@@ -98,7 +98,7 @@ def apply(layout: Layout, cuts: Cuts) -> None:
 
 
 def describe(cuts: Cuts, hostname: str) -> str:
-    """Describes how a node is partitioned, or returns an empty string."""
+    """Returns a description of how a node is partitioned, such as "cut off from node-2", or "" if it is not."""
     both = sorted(target for source, target in cuts if source == hostname and (target, hostname) in cuts)
     inbound = sorted(source for source, target in cuts if target == hostname and (hostname, source) not in cuts)
     outbound = sorted(target for source, target in cuts if source == hostname and (target, hostname) not in cuts)

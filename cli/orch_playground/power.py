@@ -21,9 +21,10 @@ from orch_playground.processes import (
 )
 from orch_playground.record import PlaygroundRecord
 
-#: Seconds from SIGTERM to SIGKILL, as when a host shuts down.
+#: The seconds between SIGTERM and SIGKILL for the remaining processes, as when a host shuts down.
 SHUTDOWN_GRACE_S: Final = 10.0
-#: systemd's timeout for a whole reboot. orchd enforces its own shutdown timeout.
+#: The longest wait for orchd to exit, which is systemd's timeout for a whole reboot. orchd enforces its own shutdown
+#: timeout.
 _SHUTDOWN_TIMEOUT_S: Final = 1800.0
 _KILL_TIMEOUT_S: Final = 20.0
 _SETTLE_TIMEOUT_S: Final = 5.0
@@ -31,7 +32,7 @@ _SETTLE_TIMEOUT_S: Final = 5.0
 WHOLE_NODE: Final = "all"
 DAEMON: Final = "orchd"
 ETCD: Final = "etcd"
-#: The Python module that each of the other components runs.
+#: The Python module that each component of a node runs, apart from orchd and etcd.
 MODULES: Final = {
     "gateway": "orch_gateway",
     "manager": "orch_manager",
@@ -69,7 +70,7 @@ def processes_of(nodes: Iterable[NodeLayout]) -> list[ProcessId]:
 
 
 def processes_of_part(node: NodeLayout, part: str) -> list[ProcessId]:
-    """Returns the running processes of a component, which must be one of `PARTS`."""
+    """Returns the running processes of one component of a playground node, such as "manager"; see `PARTS`."""
     if part == WHOLE_NODE:
         return processes_of([node])
     if part in {DAEMON, ETCD}:
@@ -129,8 +130,11 @@ def send(playground: PlaygroundRecord, node: NodeLayout, part: str, number: sign
 
 
 def _shut_down(node: NodeLayout) -> None:
-    """Does what systemd does: lets orchd stop the tasks, then sends SIGTERM to the remaining processes."""
-    # A node that was paused could not react to the signals below.
+    """Shuts a playground node down gracefully, as systemd would.
+
+    It lets orchd stop the tasks and exit, and then sends SIGTERM to the remaining processes.
+    """
+    # Resume the node first, because a paused node could not react to the signals below.
     _signal_repeatedly(node, WHOLE_NODE, signal.SIGCONT, ProcessId.is_stopped)
     for identity in processes_of_part(node, DAEMON):
         identity.send(signal.SIGPWR)
@@ -143,7 +147,10 @@ def _shut_down(node: NodeLayout) -> None:
 def _signal_repeatedly(
     node: NodeLayout, part: str, number: signal.Signals, needs_signal: Callable[[ProcessId], bool]
 ) -> int:
-    """Signals matching processes until none remain, since they may fork in the meantime."""
+    """Signals the processes of a node's component until `needs_signal` is false for all, and returns their number.
+
+    One pass is not enough, because the processes may fork in the meantime.
+    """
     reached: set[ProcessId] = set()
 
     def signal_remaining() -> bool:
@@ -203,7 +210,9 @@ def kill_processes(nodes: Iterable[NodeLayout]) -> None:
 
 
 def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId | None:
-    """Restarts a node's daemon, recreating its network if necessary. Returns None if it is already running.
+    """Starts a playground node's daemon, first recreating the node's network and mounting its disk if necessary.
+
+    Returns the new process, or None if the daemon is already running.
 
     Raises:
         OrchError: The daemon failed to start.

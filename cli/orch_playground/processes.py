@@ -18,13 +18,16 @@ _SYS_PIDFD_SEND_SIGNAL: Final = 424
 
 @dataclass(frozen=True)
 class ProcessId:
-    """A unique process identity. `start_time` is in clock ticks since boot (proc(5), stat field 22)."""
+    """Identifies a process by its PID and start time, so that a reused PID is not mistaken for the process.
+
+    `start_time` is in clock ticks since boot (proc(5), stat field 22).
+    """
 
     pid: int
     start_time: int
 
     def is_alive(self) -> bool:
-        """Returns whether the process is running. A zombie is not."""
+        """Returns whether the process is still running. A zombie does not count as running."""
         return identify(self.pid) == self
 
     def kill(self) -> None:
@@ -73,7 +76,10 @@ def _state(pid: int) -> bytes:
 
 
 def _stat(pid: int) -> list[bytes]:
-    """Returns the fields after the command's name, which can itself contain spaces and parentheses."""
+    """Returns the fields of /proc/PID/stat that follow the command name, or [] if the process does not exist.
+
+    The name is skipped because it can itself contain spaces and parentheses.
+    """
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
@@ -130,7 +136,10 @@ def _identities(pids: Iterable[int]) -> list[ProcessId]:
 
 
 def kill_until_gone(find: Callable[[], Iterable[ProcessId]], timeout_s: float) -> list[ProcessId]:
-    """Kills the processes from ``find`` repeatedly, since they may fork. Returns any that survive ``timeout_s``."""
+    """Kills the processes that ``find`` returns, again and again, until there are none or ``timeout_s`` has passed.
+
+    The repetition catches processes that fork meanwhile. Returns the processes that have survived.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         remaining = list(find())

@@ -45,15 +45,15 @@ class PlaygroundRecord:
 
     @property
     def daemons(self) -> dict[str, ProcessId]:
-        """The nodes' daemons by hostname, including those that have exited."""
+        """The most recent daemon process of each node and etcd member, by hostname, even if it has exited."""
         identities = ((node.hostname, daemon_of(node)) for node in self.layout.hosts)
         return {hostname: identity for hostname, identity in identities if identity is not None}
 
     def create(self) -> None:
-        """Writes the record, which reserves the name before anything else is created.
+        """Creates the playground's record file, which reserves its name before anything else is created.
 
         Raises:
-            FailedPrecondition: The name is taken.
+            FailedPrecondition: A playground with this name already exists.
         """
         path = self.layout.record
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -69,7 +69,11 @@ class PlaygroundRecord:
             ) from error
 
     def save(self) -> None:
-        """Overwrites the record in one write. It needs `lock`, which is tied to the file, and must not get shorter."""
+        """Overwrites the playground's record file in place, with a single write.
+
+        The caller must hold `lock`. That lock is on this very file, so the file cannot be replaced by a rename. The
+        file is not truncated, so the new content must not be shorter than the old.
+        """
         with self.layout.record.open("r+", encoding="utf-8") as file:
             file.write(self._text())
             file.flush()
@@ -90,14 +94,14 @@ class PlaygroundRecord:
 
 
 def save_daemon(node: NodeLayout, identity: ProcessId) -> None:
-    """Saves the identity of the node's daemon atomically."""
+    """Atomically saves the PID and start time of a playground node's daemon."""
     temporary = node.daemon_file.with_suffix(".new")
     temporary.write_text(f"{identity.pid} {identity.start_time}", encoding="ascii")
     temporary.rename(node.daemon_file)
 
 
 def daemon_of(node: NodeLayout) -> ProcessId | None:
-    """Returns the node's most recent daemon, which may have exited, or None if none is recorded."""
+    """Returns the process of a node's most recent daemon, which may have exited, or None if none is recorded."""
     try:
         pid, start_time = node.daemon_file.read_text(encoding="ascii").split()
         return ProcessId(int(pid), int(start_time))
@@ -122,7 +126,7 @@ def lock(layout: Layout) -> Iterator[None]:
 
 
 def name_option(name: str) -> str:
-    """Returns the ``--name`` option for a suggested command, or an empty string for the selected playground."""
+    """Returns " --name NAME" for a command that a message suggests, or "" if that playground is the default anyway."""
     return "" if name == selected_name() else f" --name {name}"
 
 
@@ -147,7 +151,10 @@ def _unknown(name: str, path: Path) -> NotFound:
 
 
 def load_or_guess(name: str) -> PlaygroundRecord:
-    """Loads the record for `down`. If it is missing or corrupt, infers one from what is left on the host."""
+    """Loads a playground's record so that `down` can remove the playground.
+
+    If the record is missing or corrupt, it is inferred from the directories and namespaces that are left on the host.
+    """
     path = Layout(name, DEFAULT_SUBNET, 1).record
     try:
         return _parse(name, path)

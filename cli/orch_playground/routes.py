@@ -1,7 +1,8 @@
 """Forwards ports 80 and 443 of the host's loopback addresses to a playground, so that ``shop.localhost`` answers.
 
-``python -m orch_playground.routes RUN_ROOT`` runs as long as the playground, and holds the ports while any
-node serves routes. It sees that from the nodes' files, so it needs neither a manager nor the client.
+``python -m orch_playground.routes RUN_ROOT`` runs for as long as the playground exists, but listens on the ports only
+while some node serves routes. It detects that from the nodes' files, so it needs neither a manager nor the client
+library.
 """
 
 from __future__ import annotations
@@ -16,16 +17,19 @@ from typing import Final
 
 from orch_support.playgrounds import FORWARDING_FILE
 
-#: Lists the addresses of the nodes, in the playground's run directory.
+#: The file, in the playground's run directory, that lists the IP addresses of the nodes.
 ADDRESSES_FILE: Final = "addresses"
 _PORTS: Final = (443, 80)
 _CONNECT_TIMEOUT_S: Final = 1
-#: Less than HAProxy takes to start.
+#: How often to check for routes. The interval is shorter than HAProxy's start-up time.
 _CHECK_EVERY_S: Final = 0.1
 
 
 def _loopback_addresses() -> list[tuple[int, str]]:
-    """Includes IPv6 if the host has it, because clients try that first."""
+    """Returns the host's loopback addresses as (address family, address) pairs.
+
+    IPv6 is included if the host has it, because clients try IPv6 first.
+    """
     with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
         return [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
     return [(socket.AF_INET, "127.0.0.1")]
@@ -45,7 +49,7 @@ async def _relay(addresses: list[str], reader: asyncio.StreamReader, writer: asy
             try:
                 async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     from_node, to_node = await asyncio.open_connection(address, writer.get_extra_info("sockname")[1])
-            except OSError:  # the next connection tries this node last
+            except OSError:  # Move the unreachable node to the end, so that the next connection tries it last.
                 addresses.remove(address)
                 addresses.append(address)
             else:
@@ -63,7 +67,10 @@ def _new_addresses(run_root: Path, known: list[str]) -> list[str]:
 
 
 async def _forward(run_root: Path) -> None:
-    """Forwards until the last route has gone. Raises OSError if another process has a port."""
+    """Forwards the host's loopback ports 80 and 443 to the playground's nodes, until no node serves routes.
+
+    Raises OSError if another process uses one of the ports.
+    """
     addresses = _new_addresses(run_root, [])
     with ExitStack() as stack:
         for family, address in _loopback_addresses():

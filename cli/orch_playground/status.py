@@ -17,7 +17,10 @@ _NOTHING: Final = "-"
 
 
 async def rows(playground: PlaygroundRecord) -> list[tuple[str, ...]]:
-    """Returns one row per node and member of etcd, using short timeouts for unresponsive daemons."""
+    """Returns the rows of the playground's status table, one for each node and etcd member; see `COLUMNS`.
+
+    The queries have short timeouts, because a daemon may not respond.
+    """
     nodes = playground.layout.nodes
     node_infos = (daemon.info(node) for node in nodes)
     manager, infos = await asyncio.gather(cluster.find_responsive_manager(playground), asyncio.gather(*node_infos))

@@ -14,7 +14,7 @@ from typing import Final
 from orch import FailedPrecondition, Internal
 
 _TIMEOUT_S: Final = 20
-#: An ordinary user's PATH lacks the sbin directories.
+#: The search path for tools. The sbin directories are added because an ordinary user's PATH lacks them.
 _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 _PACKAGES: Final = {
     "etcd": "etcd-server",

@@ -1,7 +1,8 @@
-"""The playground's web UI.
+"""Serves the web UI for a playground on the host's loopback address.
 
-The managers' own web UIs are on the loopback addresses of their namespaces, where no browser reaches them. So one
-process on the host serves the web UI through the sockets of all managers. It survives the loss of any of them.
+Each manager's own web UI listens on the loopback address of its node's network namespace, which no browser can reach.
+So one process on the host serves the web UI through the sockets of all managers, and keeps working if any one manager
+is lost.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ def web_ui_command(*arguments: str) -> list[str]:
 
 
 def playground_of(manager_socket: str) -> Layout | None:
-    """Returns the playground that a manager belongs to, unless this process runs on one of its nodes."""
+    """Returns the layout of the playground to which a manager's socket belongs, or None if there is none.
+
+    It also returns None if this process itself runs on one of that playground's nodes.
+    """
     if name := playground_name(manager_socket):
         with suppress(NotFound, OSError):
             return record.load(name).layout
@@ -30,7 +34,7 @@ def playground_of(manager_socket: str) -> Layout | None:
 
 
 def start(layout: Layout) -> str:
-    """Starts the web UI in the background unless it is running, and returns its address."""
+    """Starts a playground's web UI in the background, unless it is already running, and returns its URL."""
     with record.lock(layout):
         port = host_process.port(layout, "page")
         if not port:

@@ -27,9 +27,11 @@ def _current_task() -> asyncio.Task[Any] | None:
 
 
 class CancellationGuard:
-    """A context manager that raises `CancelledError` in place of an error, if the task was cancelled in its block.
+    """A context manager that keeps an error from hiding the cancellation of the current asyncio task.
 
-    Put it inside the ``try`` of a retry loop. Earlier cancellations do not count, so clean-up code can still retry.
+    If the task is cancelled during the block and the block then raises another error, the guard raises `CancelledError`
+    instead. Put it inside the ``try`` of a retry loop. Cancellations from before the guard was created do not count, so
+    clean-up code can still retry.
     """
 
     def __init__(self) -> None:
@@ -44,7 +46,10 @@ class CancellationGuard:
             self.raise_if_cancelled(error)
 
     def raise_if_cancelled(self, error: Exception) -> None:
-        """Logs an error and raises `CancelledError`, if the task has been cancelled since this guard was created."""
+        """Logs `error` and raises `CancelledError` if the task was cancelled after this guard was created.
+
+        Otherwise it does nothing.
+        """
         # An asynchronous generator can be resumed by another task than the one that entered the block.
         if self._task is None or self._task is not _current_task():
             return
@@ -54,7 +59,10 @@ class CancellationGuard:
 
 
 class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
-    """An `asyncio.TaskGroup` in which a cancellation from outside takes precedence over errors."""
+    """An `asyncio.TaskGroup` that never loses a cancellation from outside to an error in one of its tasks.
+
+    If both happen at once, the group raises `CancelledError` instead of the errors.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +73,7 @@ class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
         return await super().__aenter__()
 
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
-        """Starts a child. The options are those of `asyncio.create_task`."""
+        """Starts a coroutine as a task of this group. The options are those of `asyncio.create_task`."""
         child = super().create_task(coro, **options)
         self._children.add(child)
         child.add_done_callback(self._children.discard)
@@ -94,7 +102,10 @@ class TaskGroup(asyncio.TaskGroup):  # noqa: TID251 -- this is its replacement
 
 @asynccontextmanager
 async def first_error_group() -> AsyncIterator[TaskGroup]:
-    """Yields a task group that raises its first error as it is, for callers that tell errors apart by their type."""
+    """Yields a task group that raises its first error directly, instead of wrapped in an `ExceptionGroup`.
+
+    Use it where callers catch errors by their type.
+    """
     try:
         async with TaskGroup() as group:
             yield group

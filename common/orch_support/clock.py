@@ -1,4 +1,4 @@
-"""The wall clock, in the unit of stored timestamps."""
+"""Reads the wall clock in Unix milliseconds, the unit of orch's stored timestamps."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Parses and detects detach keys, which end a session but leave its process running."""
+"""Parses and detects detach keys: the key sequence that leaves a terminal session without stopping its process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def parse_keys(text: str) -> bytes:
 
 
 class DetachKeys:
-    """A detector for a key sequence that may span several reads.
+    """Detects the detach key sequence in a user's terminal input, even if the sequence spans several reads.
 
     Args:
         keys: the sequence; empty to disable detaching.
@@ -45,7 +45,10 @@ class DetachKeys:
         self._buffered = b""
 
     def feed(self, typed: bytes) -> tuple[bytes, bool]:
-        """Returns the bytes to forward and whether the sequence occurred. A partial match is held back."""
+        """Scans newly typed input, and returns the bytes to forward and whether the detach sequence was typed.
+
+        Bytes that could be the start of the sequence are withheld until the next call.
+        """
         if not self._keys:
             return typed, False
         data = self._buffered + typed

@@ -25,7 +25,7 @@ _TOKEN_USER = "<token>"  # noqa: S105 -- not a secret
 
 
 class DockerConfigError(Exception):
-    """The configuration file or its credential helper is unusable. The message says why and what to do."""
+    """Raised when Docker's config.json or its credential helper is unusable. The message says why and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ def _from_helper(name: str, key: str) -> Credentials | None:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise DockerConfigError(f"cannot run the credential helper {program}: {error}; install or remove it") from error
     if result.returncode != 0:
-        return None  # helpers fail for unknown registries
+        return None  # Credential helpers exit with an error if they have no credentials for the registry.
     try:
         response = json.loads(result.stdout[:_FILE_BYTES])
         username, secret = str(response["Username"]), str(response["Secret"])

@@ -23,7 +23,9 @@ class ExplainedError(Exception):
 
 
 class AdvisedError(Exception):
-    """A reason with advice, raised by code that does not know what the user has asked for.
+    """An error that says what is wrong and what to do next, but not which operation has failed.
+
+    It is raised by lower-level code that does not know what the user has asked for.
 
     Args:
         reason: what is wrong, such as "volume data is not empty".

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 
 
 class FairPermits:
-    """Counts the permits that each client holds.
+    """A concurrency limit of `limit` permits, shared fairly between named clients. It refuses rather than waits.
 
-    The empty name stands for administrators and the cluster itself, and a quarter of the permits is reserved for it.
-    Any other client gets half of what the others leave of the rest.
+    The client "" represents the administrators and the cluster itself, and a quarter of the permits is reserved for it.
+    Of the remaining permits, each other client may take up to half of those that no one else is using.
     """
 
     def __init__(self, limit: int) -> None:
@@ -20,7 +20,7 @@ class FairPermits:
 
     @contextmanager
     def hold(self, client: str, refusal: Exception) -> Iterator[None]:
-        """Holds one permit, or raises `refusal` if the client may not have another."""
+        """Takes one permit for `client` during the block, or raises `refusal` if the client may not have another."""
         must_stay_free = self.limit // 4 + self._held[client] if client else 0
         if self.limit - self._held.total() <= must_stay_free:
             raise refusal

@@ -1,15 +1,14 @@
-"""How the agent and its helper processes talk to each other.
+"""The protocol between the agent and its helper processes, and the helper's side of that protocol.
 
 Work that can hang, fill memory or follow a hostile path runs in a helper: copies, volume archives, mounts and image
 jobs. Each helper has a stream socket to the agent, on which a message is one line of JSON:
 
-1. The agent sends a request. It can hold a password, so it is never an argument of the process.
+1. The agent sends a request. It can contain a password, so it is never an argument of the process.
 2. The helper sends any number of messages, such as progress.
 3. The helper sends a result or a `Failure`. If the socket closes before that, the helper has died.
 
-Archives do not pass through this socket. A build calls the agent back with the same messages, in the other direction.
-
-This module is the helper's side, and `orch_agent.helper_process` is the agent's.
+Archives do not pass through this socket. A build also sends requests to the agent, using the same messages in the other
+direction. The agent's side is `orch_agent.helper_process`.
 """
 
 import json
@@ -26,19 +25,20 @@ from orch_support.errors import AdvisedError
 
 #: The longest message that the agent accepts from a helper.
 MESSAGE_BYTES_MAX = 1 << 20
-#: An error can quote a user's input. JSON needs up to 12 bytes for a character, and the result must fit in a message.
+#: The length to which an error is truncated, since it can quote a user's input. JSON needs up to 12 bytes for a
+#: character, and the result must fit in a message.
 ERROR_CHARACTERS_MAX = 65536
 
-#: The name of the gRPC status code that the client gets.
+#: The kind of a helper's failure: the name of the gRPC status code that the client gets.
 FailureKind = Literal["FAILED_PRECONDITION", "INVALID_ARGUMENT", "NOT_FOUND", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"]
 
 
 class Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    """The base class of requests and messages. The name of the class travels in the field `type`."""
+    """The base class of all messages between the agent and a helper. The JSON field `type` has the class's name."""
 
 
 class Done(Message, frozen=True):
-    """The result of work that has nothing to report."""
+    """The last message of a helper whose work has succeeded and has no result to report."""
 
 
 class Failure(Message, frozen=True):
@@ -50,7 +50,7 @@ class Failure(Message, frozen=True):
 
 
 class HelperError(AdvisedError):
-    """Raised in a helper to end its work with a `Failure`."""
+    """Raised in a helper process to abort its work and send the agent a `Failure` with this kind and message."""
 
     def __init__(self, kind: FailureKind, message: str, advice: str = "") -> None:
         super().__init__(message, advice)
@@ -58,20 +58,21 @@ class HelperError(AdvisedError):
 
 
 class MalformedMessageError(ValueError):
-    """Raised for a line that is not one of the expected messages."""
+    """Raised when a line on a helper's socket is not valid JSON for one of the expected message types."""
 
 
 def encode(message: Message | None) -> bytes:
-    """Returns the line for a message."""
-    # msgspec's own codec refuses surrogates, which stand for the bytes of a file name that is not UTF-8.
+    """Serialises a message between the agent and a helper as one line of JSON."""
+    # Use json, because msgspec's own codec refuses surrogates, which represent the bytes of a file name that is not
+    # UTF-8.
     return json.dumps(msgspec.to_builtins(message)).encode() + b"\n"
 
 
 def decode(line: bytes, expected: Any) -> Any:
-    """Returns the message in a line. `expected` is a class of messages, or a union of them.
+    """Parses one line of JSON into a message of the type `expected`: a `Message` class, or a union of them.
 
     Raises:
-        MalformedMessageError: the line holds anything else.
+        MalformedMessageError: the line contains anything else.
     """
     try:
         return msgspec.convert(json.loads(line), expected)
@@ -80,7 +81,7 @@ def decode(line: bytes, expected: Any) -> Any:
 
 
 class AgentChannel:
-    """A helper's end of the socket. Any thread may send."""
+    """A helper process's connection to the agent, for sending and receiving messages. Any thread may send."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -88,16 +89,23 @@ class AgentChannel:
 
     @classmethod
     def inherited(cls) -> Self:
-        """Returns the channel of a process that `start_helper` has started."""
+        """Returns the channel to the agent that this helper process has inherited from `start_helper`.
+
+        The socket's descriptor number is the first command-line argument.
+        """
         return cls(socket.socket(fileno=int(sys.argv[1])))
 
     def send(self, message: Message) -> None:
-        """Sends a message, or drops it if the agent no longer listens."""
+        """Sends a message to the agent, or drops it if the agent has closed the socket."""
         with self._send_lock, suppress(ConnectionError):
             self._connection.sendall(encode(message))
 
     def receive(self, expected: Any) -> Any:
-        """Returns the agent's next message as `decode` does, or None if the agent has closed the socket."""
+        """Waits for the agent's next message and returns it, or returns None if the agent has closed the socket.
+
+        Raises:
+            MalformedMessageError: the message is not of the type `expected`.
+        """
         # The buffer cannot swallow a second message, because the agent waits for an answer to each.
         with self._connection.makefile("rb") as lines:
             line = lines.readline()
@@ -107,7 +115,7 @@ class AgentChannel:
 def serve(agent: AgentChannel, request_type: Any, work: Callable[[Any, AgentChannel], Message]) -> None:
     """The main function of a helper: reads the request, passes it to `work`, and sends the result or the failure.
 
-    `work` may enter a root without Python's files, because sending a message imports nothing.
+    `work` may switch to a root directory that lacks Python's files, because sending a message imports nothing.
     """
     try:
         request = agent.receive(request_type)

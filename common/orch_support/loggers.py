@@ -45,7 +45,10 @@ class _LineFormatter(logging.Formatter):
 
 
 class _JournalFormatter(logging.Formatter):
-    """Starts every line with its syslog priority (``sd-daemon(3)``). The journal adds the time."""
+    """A log formatter for the systemd journal, which starts each line with its syslog priority (``sd-daemon(3)``).
+
+    It writes no timestamp, because the journal adds one.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         priority = _SYSLOG_PRIORITIES.get(record.levelno, _SYSLOG_PRIORITIES[logging.ERROR])
@@ -54,7 +57,10 @@ class _JournalFormatter(logging.Formatter):
 
 
 class _JournalHandler(logging.Handler):
-    """Writes to the journal's socket. While its buffer is full, events are counted and dropped, so nothing blocks."""
+    """A log handler that writes to the systemd journal's socket without ever blocking.
+
+    While the socket's buffer is full, events are dropped. Their number is logged with the next event that fits.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,13 +69,13 @@ class _JournalHandler(logging.Handler):
         self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
-        # The first newline ends an event of which only a part fitted.
+        # The leading newline terminates an earlier event that was only partly sent.
         notice = f"\n<4>log log.dropped: events={self._dropped}\n" if self._dropped else ""
         try:
             data = f"{notice}{self.format(record)}\n".encode(errors="backslashreplace")
-            # O_NONBLOCK would also apply to the other processes that share the stream.
+            # Use MSG_DONTWAIT, because O_NONBLOCK would also apply to the other processes that share the stream.
             is_sent = self._socket.send(data, socket.MSG_DONTWAIT) == len(data)
-        except Exception:  # a log must not fail its caller
+        except Exception:  # Logging must never raise an error in its caller.
             is_sent = False
         self._dropped = 0 if is_sent else self._dropped + 1
 
@@ -94,7 +100,7 @@ class Log:
 
     @property
     def is_debugging(self) -> bool:
-        """Whether `debug` writes anything."""
+        """Whether the log level is debug, so that calls to `debug` write something."""
         return self._logger.isEnabledFor(logging.DEBUG)
 
     def _write(self, level: int, event: str, values: dict[str, object], error: BaseException | None = None) -> None:
@@ -136,7 +142,7 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
 
     Args:
         level: debug, info, warning or error.
-        stream: the destination; standard error by default.
+        stream: where the log is written; standard error by default.
     """
     handler: logging.Handler
     if stream is None and _stderr_is_journal():
@@ -152,5 +158,5 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def report_damage(path: Path, effect: str) -> None:
-    """Logs that a file is damaged, and the consequence, once per process."""
+    """Logs a warning that a state file is damaged, with the consequence `effect`, only once per process."""
     get("state").warning("state.file_damaged", path=path, effect=effect)

@@ -1,7 +1,8 @@
-"""Loop devices for preallocated files, from include/uapi/linux/loop.h.
+"""Attaches preallocated files to loop devices, with the ioctls from include/uapi/linux/loop.h.
 
-fstrim(8) would punch holes into such a file, so its device refuses discards. That setting outlives the file. So these
-devices have numbers of their own, and are removed once they are unused. All functions block, and raise OSError.
+fstrim(8) would punch holes into such a file, so discards are disabled on its loop device. That setting stays on the
+device after the file is detached. So these devices use their own range of numbers, and are removed once they are
+unused. All functions block, and raise OSError on failure.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-if sys.platform != "win32":  # the client imports the playground everywhere
+if sys.platform != "win32":  # The client imports the playground, and so this module, on every platform.
     import fcntl
 
 CONTROL: Final = Path("/dev/loop-control")
-#: The kernel hands out the lowest free numbers. These are valid even with 256 partitions for each device.
+#: The numbers of orch's loop devices. They are high because the kernel hands out the lowest free numbers to others, and
+#: are valid even with 256 partitions for each device.
 _NUMBERS: Final = range(3072, 4096)
 _ATTEMPTS: Final = 32
 _SYSFS: Final = Path("/sys/block")
@@ -39,8 +41,12 @@ _BLOCK_BYTES: Final = 4096
 
 @contextmanager
 def attached(file: Path) -> Iterator[Path]:
-    """Yields the device of a file. The kernel detaches the file once the block has ended and nothing mounts it."""
-    # A container may still use a file system that the host has unmounted. A second device would corrupt it.
+    """Attaches a file to a loop device, or finds the device that it already has, and yields the device's path.
+
+    The kernel detaches the file once the block has ended and the device is no longer mounted.
+    """
+    # Reuse an existing device: a container may still use a file system that the host has unmounted, and mounting it
+    # through a second device would corrupt it.
     device, descriptor = _open_existing(file) or _attach(file)
     try:
         if _number(device.name) in _NUMBERS:
@@ -51,7 +57,7 @@ def attached(file: Path) -> Iterator[Path]:
 
 
 def is_attached(file: Path) -> bool:
-    """Returns whether a file has a device."""
+    """Returns whether a file is attached to a loop device."""
     existing = _open_existing(file)
     if existing:
         os.close(existing[1])
@@ -59,7 +65,7 @@ def is_attached(file: Path) -> bool:
 
 
 def update_size(file: Path) -> None:
-    """Makes the device of a file as large as the file."""
+    """Resizes a file's loop device to the file's current size. Does nothing if the file is not attached."""
     if existing := _open_existing(file):
         try:
             fcntl.ioctl(existing[1], _SET_CAPACITY)
@@ -68,10 +74,10 @@ def update_size(file: Path) -> None:
 
 
 def remove_unused() -> None:
-    """Removes the devices that `attached` has created, and that no longer have a file."""
+    """Removes the loop devices that `attached` has created, and to which no file is attached any more."""
     for entry in _SYSFS.glob("loop*"):
         if _number(entry.name) in _NUMBERS and not (entry / "loop").exists():
-            with suppress(OSError), CONTROL.open("rb") as control:  # the kernel refuses if it is in use again
+            with suppress(OSError), CONTROL.open("rb") as control:  # The kernel refuses if the device is in use again.
                 fcntl.ioctl(control, _REMOVE, _number(entry.name))
 
 
@@ -84,16 +90,17 @@ def _open_existing(file: Path) -> tuple[Path, int] | None:
     for entry in _SYSFS.glob("loop*"):
         device = Path("/dev", entry.name)
         try:
-            # The rest of the path depends on the mount namespace of whoever attached the file.
+            # Compare only the file's name, because the rest of the path depends on the mount namespace of the process
+            # that attached it.
             if os.fsencode(file.name) not in (entry / "loop/backing_file").read_bytes():
                 continue
             descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
-            if error.errno in (errno.ENOENT, errno.ENXIO, errno.ENODEV):  # it has no file
+            if error.errno in (errno.ENOENT, errno.ENXIO, errno.ENODEV):  # No file is attached to this device.
                 continue
             raise
         status = bytearray(232)
-        with suppress(OSError):  # detached meanwhile
+        with suppress(OSError):  # The file may have been detached meanwhile.
             fcntl.ioctl(descriptor, _GET_STATUS64, status)
         if struct.unpack_from("=QQ", status) == (wanted.st_dev, wanted.st_ino):
             return device, descriptor

@@ -12,24 +12,32 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-#: The net allocations between collections of the youngest generation, and how many of those precede one of the next.
+#: The first two `gc` thresholds: the net allocations between collections of the youngest generation, and the number of
+#: such collections before one of the middle generation.
 _YOUNG_THRESHOLDS: Final = (1000, 1)
 _NEVER: Final = 2**31 - 1
 _CHECK_PERIOD_S: Final = 600.0
-#: Old cycles can add this much to the resident memory, and to the number of Python's allocations.
+#: The factors by which the resident memory, or the number of Python's allocated blocks, may grow before a full
+#: collection.
 _PAGE_GROWTH: Final = 1.25
 _BLOCK_GROWTH: Final = 1.05
 _M_ARENA_MAX: Final = -8  # glibc's malloc.h
 
 
 def share_heap() -> None:
-    """Lets every thread reuse the memory that another one has freed (mallopt(3)). Call it before threads start."""
+    """Limits glibc's malloc to one arena, so that each thread can reuse the memory that others have freed.
+
+    Call it before any threads start. See mallopt(3).
+    """
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
         mallopt(_M_ARENA_MAX, 1)
 
 
 def limit_collections() -> None:
-    """Exempts what exists now, such as modules, from collection, and leaves full collections to `collect_old`."""
+    """Tunes Python's garbage collector for short pauses, by turning off automatic full collections.
+
+    `collect_old` runs them instead. The objects that exist now, such as modules, are exempted from collection.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_YOUNG_THRESHOLDS, _NEVER)
@@ -40,10 +48,10 @@ def _resident_pages() -> int:
 
 
 async def collect_old(period_s: float = _CHECK_PERIOD_S) -> None:
-    """Runs a full collection whenever the process has grown, until cancelled.
+    """Periodically runs a full garbage collection if the process's memory has grown, until it is cancelled.
 
-    Resident memory rarely falls after a collection, so its threshold keeps rising. The number of allocated blocks
-    does fall, but would miss a few large cycles.
+    It watches two measures. Resident memory rarely falls after a collection, so its threshold keeps rising. The number
+    of allocated blocks does fall, but would miss a few large reference cycles.
     """
     least_pages, least_blocks = _resident_pages(), sys.getallocatedblocks()
     while True:

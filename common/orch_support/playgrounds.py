@@ -1,4 +1,7 @@
-"""The marks that a playground leaves on its host, by which commands recognise it without importing it."""
+"""The paths and interface names that a playground has on its host.
+
+Commands use them to recognise a playground without importing `orch_playground`.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,8 @@ import socket
 from pathlib import Path
 from typing import Final
 
-#: Exists in the `run_root` while ports 80 and 443 of the host's loopback addresses lead to the playground.
+#: A marker file that exists in the `run_root` while ports 80 and 443 of the host's loopback addresses are forwarded to
+#: the playground.
 FORWARDING_FILE: Final = "forwarding"
 
 
@@ -18,13 +22,16 @@ def run_root(name: str) -> Path:
 
 
 def host_link(name: str) -> str:
-    """Returns the host's end of the veth pair that connects it to a playground."""
+    """Returns the name of the host's end of the veth pair that connects the host to a playground."""
     # Interface names are limited to 15 characters, but playground names can have 20.
     return f"orb-{hashlib.sha256(name.encode()).hexdigest()[:6]}"
 
 
 def playground_name(manager_socket: str) -> str:
-    """Returns the playground that a manager belongs to. Empty if none, or if this process runs on one of its nodes."""
+    """Returns the name of the playground to which a manager's socket belongs, or "" if there is none.
+
+    It also returns "" if this process itself runs on one of that playground's nodes.
+    """
     directory = Path(os.path.realpath(manager_socket)).parent.parent
     name = directory.name.removeprefix("orch-")
     if directory != run_root(name):
@@ -37,5 +44,5 @@ def playground_name(manager_socket: str) -> str:
 
 
 def forwards_routes(name: str) -> bool:
-    """Returns whether a playground's routes answer on the host's loopback addresses."""
+    """Returns whether ports 80 and 443 of the host's loopback addresses are forwarded to a playground's routes."""
     return (run_root(name) / FORWARDING_FILE).exists()

@@ -1,4 +1,7 @@
-"""Durable writes: sync the file, rename it, sync its directory. docs/reference/state-files.md lists the files."""
+"""Writes and removes state files atomically and durably, so that they survive a crash or a power loss.
+
+A write syncs a temporary file, renames it and syncs its directory. docs/reference/state-files.md lists the files.
+"""
 
 import contextlib
 import os
@@ -42,22 +45,25 @@ def write_file(path: Path, content: bytes, *, durable: bool = True) -> None:
 
 
 def remove_file(path: Path) -> None:
-    """Removes a file, if it exists, so that a power loss cannot bring it back."""
+    """Removes a file, if it exists, and syncs its directory so that a power loss cannot bring the file back."""
     with contextlib.suppress(FileNotFoundError):
         path.unlink()
         sync_directory(path.parent)
 
 
 def remove_temporary_files(directory: Path) -> None:
-    """Removes what a crash during `replacing` has left in a directory, if it can. No write may be under way there."""
+    """Removes the temporary files that a crash during `replacing` has left in a directory, ignoring errors.
+
+    No write may be in progress in that directory.
+    """
     for path in directory.glob(".*.????????.tmp"):
         with contextlib.suppress(OSError):
             path.unlink()
 
 
 def sync_directory(path: Path) -> None:
-    """Makes the creations, renames and removals in a directory survive a power loss."""
-    if sys.platform == "win32":  # it cannot open a directory
+    """Calls fsync on a directory, so that the creations, renames and removals in it survive a power loss."""
+    if sys.platform == "win32":  # Windows cannot open a directory.
         return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:

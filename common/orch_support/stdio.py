@@ -11,7 +11,10 @@ _CHUNK_BYTES = 256 * 1024
 
 
 def relay(peer: socket.socket) -> None:
-    """Copies in both directions until the peer closes. The end of the input is passed on, and the output continues."""
+    """Copies standard input to a socket, and the socket's data to standard output, until the peer closes.
+
+    When standard input ends, the socket is half-closed, and the output continues.
+    """
 
     def send() -> None:
         with suppress(OSError):

@@ -12,23 +12,29 @@ _DAY = 86_400
 
 
 def is_decimal(text: str) -> bool:
-    """Returns whether ``int`` can parse the text. ``str.isdigit`` also accepts superscripts and overlong numbers."""
+    """Returns whether a text consists of 1 to 20 ASCII digits, so that ``int`` can parse it.
+
+    ``str.isdigit`` is not enough, because it also accepts superscripts and numbers that are too long for ``int``.
+    """
     return len(text) <= _MAX_DIGITS and text.isascii() and text.isdigit()
 
 
 def base_name(path: str) -> str:
-    """Returns the name of the first entry in the `orch cp` archive of a path: its last component, or a dot."""
+    """Returns a path's last component, or "." if it has none or ends in "..".
+
+    `orch cp` uses this as the name of the first entry in the path's archive.
+    """
     parts = [part for part in path.split("/") if part not in ("", ".")]
     return parts[-1] if parts and parts[-1] != ".." else "."
 
 
 def counted(number: int, noun: str) -> str:
-    """Returns ``1 replica`` or ``2 replicas``."""
+    """Returns a number with its noun in the singular or plural, such as ``1 replica`` or ``2 replicas``."""
     return f"1 {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def first_few(names: Sequence[str], count: int, separator: str = ", ") -> str:
-    """Returns up to `count` names, such as ``web, db and 3 more``."""
+    """Joins the first `count` names and says how many were left out, as in ``web, db and 3 more``."""
     shown = separator.join(names[:count])
     return f"{shown} and {len(names) - count} more" if len(names) > count else shown
 
@@ -64,7 +70,10 @@ def parse_boolean(text: str) -> bool:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Returns a hint such as ``did you mean "replicas"?``, or an empty string if nothing is similar."""
+    """Returns a hint such as ``did you mean "replicas"?`` with the known word closest to a misspelt one.
+
+    Returns an empty string if no known word is similar.
+    """
     candidates = list(known)
     folded = {candidate.replace("-", "_").lower(): candidate for candidate in candidates}
     folded_word = word.replace("-", "_").lower()
@@ -74,7 +83,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f'did you mean "{matches[0]}"?' if matches else ""
 
 
-@lru_cache(1024)  # the tasks of a service share its name
+@lru_cache(1024)  # The cache helps because all tasks of a service share its name.
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     """Returns a sort key that orders ``a2`` before ``a10``."""
     parts = filter(None, re.split(r"(\d+)", text))

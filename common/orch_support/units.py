@@ -55,7 +55,7 @@ def parse_duration_ns(text: str) -> int:
 
 
 def parse_duration_ms(text: str) -> int:
-    """Converts a duration to whole milliseconds. A non-zero duration is at least 1 ms."""
+    """Converts a duration such as ``1m30s`` to whole milliseconds. A non-zero duration is at least 1 ms."""
     nanoseconds = parse_duration_ns(text)
     return max(nanoseconds // 1_000_000, 1) if nanoseconds else 0
 
@@ -89,9 +89,9 @@ def parse_nano_cpus(text: str) -> int:
 
 
 def parse_time_ms(text: str, now_ms: int) -> int:
-    """Converts Unix seconds, a duration before now or an RFC 3339 time to Unix milliseconds.
+    """Parses a point in time, given as Unix seconds, RFC 3339 or a duration before `now_ms`, to Unix milliseconds.
 
-    A time without an offset is local.
+    A time without a UTC offset is taken as local time.
     """
     if _UNIX_SECONDS.fullmatch(text):
         return int(float(text) * 1000)
@@ -101,7 +101,7 @@ def parse_time_ms(text: str, now_ms: int) -> int:
 
 
 def format_duration_ms(milliseconds: int) -> str:
-    """Returns a duration as `parse_duration_ms` reads it, such as ``1m30s``."""
+    """Formats milliseconds as a duration that `parse_duration_ms` can read, such as ``1m30s``."""
     parts = []
     rest = abs(milliseconds)
     for unit, size in (("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
@@ -113,7 +113,7 @@ def format_duration_ms(milliseconds: int) -> str:
 
 
 def format_size_bytes(size_bytes: int) -> str:
-    """Returns a size exactly, as `parse_size_bytes` reads it, such as ``64M``."""
+    """Formats a size in bytes without rounding, in a form that `parse_size_bytes` can read, such as ``64M``."""
     for unit, size in (("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10)):
         if size_bytes and not size_bytes % size:
             return f"{size_bytes // size}{unit}"
@@ -121,7 +121,7 @@ def format_size_bytes(size_bytes: int) -> str:
 
 
 def parse_share(text: str) -> float:
-    """Returns a percentage such as ``10%`` as a number from 0 to 1. Raises ValueError if it is not one."""
+    """Converts a percentage such as ``10%`` to a number from 0 to 1. Raises ValueError for any other text."""
     match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,3})?) ?%|0", text.strip())
     if match is None or float(match[1] or 0) > 100:
         raise ValueError("expected a percentage from 0% to 100%, such as 10%")
@@ -129,5 +129,5 @@ def parse_share(text: str) -> float:
 
 
 def format_share(share: float) -> str:
-    """The reverse of `parse_share`."""
+    """Formats a number from 0 to 1 as a percentage, such as ``10%``. It is the inverse of `parse_share`."""
     return f"{round(share * 100, 3):g}%"

@@ -1,4 +1,7 @@
-"""Waits that let an idle process sleep. See "An idle node" in docs/internals/agent.md."""
+"""asyncio helpers that wait for events, conditions and processes without polling, so an idle process can sleep.
+
+See "An idle node" in docs/internals/agent.md.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +16,27 @@ _REMINDER_PERIOD_S = 30
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
-    """Waits until the event is set or the time is up. None waits without a limit."""
+    """Waits until an event is set or `timeout_s` has passed, without raising. None means no timeout."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
 
 
 async def wait_until(condition: Callable[[], object], changed: asyncio.Event) -> None:
-    """Waits until a condition holds. Whoever affects it must set `changed`."""
+    """Waits until `condition` returns true, checking it again each time the event `changed` is set.
+
+    Any code that may affect the condition must set `changed`.
+    """
     while not condition():
         changed.clear()
         await changed.wait()
 
 
 async def run_unless(work: Coroutine[Any, Any, T], interruption: Coroutine[Any, Any, object]) -> T | None:
-    """Returns the result of `work`, or cancels it and returns None if `interruption` ends first."""
+    """Runs two coroutines, and returns the result of `work` unless `interruption` finishes first.
+
+    In that case, `work` is cancelled and the result is None.
+    """
     job, interrupted = asyncio.create_task(work), asyncio.create_task(interruption)
     try:
         await asyncio.wait({job, interrupted}, return_when=asyncio.FIRST_COMPLETED)
@@ -71,6 +80,10 @@ def waiting_for(subject: str, say: Callable[[str], object]) -> Iterator[None]:
 
 
 def until_tick_s(period_s: float) -> float:
-    """Returns the seconds until the next multiple of the period, so that periodic checks share their wake-ups."""
+    """Returns the seconds until the event loop's clock next reaches a multiple of `period_s`.
+
+    Periodic checks that sleep for this long wake up together, so an idle process wakes less often.
+    """
     left_s = period_s - asyncio.get_running_loop().time() % period_s
-    return left_s if left_s > period_s / 100 else period_s  # a timer may fire slightly early
+    # A timer may fire slightly early, which must not cause a second wake-up for the same tick.
+    return left_s if left_s > period_s / 100 else period_s

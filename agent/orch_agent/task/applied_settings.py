@@ -1,7 +1,7 @@
-"""Gives a task's container its settings, and applies those that can change without a new task.
+"""Prepares a task's container, and later applies the settings that can change without replacing the task.
 
-The assigned task can be ahead of its container: new limits, or a standalone container's new networks, may arrive while
-it waits to start or while it runs.
+The assigned task can be newer than its container: the leader may send new resource limits, or new networks for a
+standalone container, while the container is waiting to start or running.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ from orch_support.waiting import wait_until
 
 
 class AppliedSettings:
-    """The dependencies and limits that one task's container has been given.
+    """Tracks the dependencies and resource limits that one task's container has, and keeps them up to date.
+
+    The dependencies are the networks, secrets and configs that the task uses.
 
     Args:
-        task: the task as assigned.
-        context: the shared dependencies.
-        tracker: the task's status.
-        pod: the task's link to its pod, whose event also announces each change by the leader.
+        task: the task as the leader assigned it.
+        context: the node's components that all task controllers share.
+        tracker: keeps and reports the task's status.
+        pod: the task's link to its pod. Its `changed` event is also set whenever the leader changes the task.
         record: the task's saved record after an agent restart. None for a new task.
     """
 
@@ -42,13 +44,13 @@ class AppliedSettings:
         pod: PodLink,
         record: TaskRecord | None,
     ) -> None:
-        #: The task as it is assigned now. The controller can replace it during any ``await``.
+        #: The latest version of the task from the leader. The controller can replace it during any ``await``.
         self.task = task
         self._context = context
         self._tracker = tracker
         self._pod = pod
         self._prepared_version = task.limits_version
-        #: What the container has been given. Only standalone containers keep it up to date.
+        #: The resource limits that the container has been given. Kept up to date only for standalone containers.
         self._resources = task.spec.resources
         self._dependencies: TaskDependencies | None = record.dependencies if record is not None else None
         if self._dependencies is not None:
@@ -56,34 +58,46 @@ class AppliedSettings:
 
     @property
     def dependencies(self) -> TaskDependencies:
-        """The recorded dependencies or, until there are any, those in the node's assignments."""
+        """The networks, secrets and configs that the task uses.
+
+        They come from the task's record or, until they have been recorded, from the node's current assignments.
+        """
         if self._dependencies is None:
             return self._context.preparer.dependencies(self.task)
         return self._dependencies
 
     @property
     def has_changed_since_prepared(self) -> bool:
-        """Whether the task has got new limits or networks since `prepare`."""
+        """Whether the leader has sent new limits or networks for the task since `prepare` was last called."""
         return self._prepared_version != self.task.limits_version
 
     def select_dependencies(self) -> None:
-        """Takes the dependencies from the node's assignments and records them, unless that has happened."""
+        """Selects the task's dependencies from the node's assignments, and saves them in the task's record.
+
+        Does nothing if the dependencies have already been selected.
+        """
         if self._dependencies is None:
             self._dependencies = self._context.preparer.dependencies(self.task)
             self._context.records.write_task(self.task, self._dependencies)
 
     def save(self, task: objects.Task) -> None:
-        """Writes a version of the task to its record. A task has no record until its dependencies are selected."""
+        """Writes the given version of the task to the task's record.
+
+        Does nothing before `select_dependencies`, because the task has no record until then.
+        """
         if self._dependencies is not None:
             self._context.records.write_task(task, self._dependencies)
 
     def drop_dependencies(self) -> None:
-        """Removes the dependencies from memory and from the record."""
+        """Removes the task's networks, secrets and configs from memory and from the task's record."""
         self._dependencies = TaskDependencies()
         self._context.records.drop_dependencies(self.task.id)
 
     async def prepare(self) -> PreparedTask:
-        """Prepares the task's container. Its dependencies must have been selected."""
+        """Prepares the image, files and network of the task's container, and notes its volumes in the task's status.
+
+        The task's dependencies must have been selected first.
+        """
         # Use the recorded dependencies. A restarted agent has no assignments until the leader connects, and a repeated
         # preparation must produce the same result.
         assert self._dependencies is not None
@@ -99,17 +113,26 @@ class AppliedSettings:
         return prepared
 
     async def prepare_again(self) -> PreparedTask:
-        """Applies what has changed while a standalone container waited: its limits, fixed addresses or devices."""
+        """Prepares a standalone container again, to apply the changes that arrived while it was waiting to start.
+
+        Its limits, fixed IP addresses or devices may have changed.
+        """
         if error := await self._change_networks(self.task):
             raise TaskFailure(error, types.FAILURE_REASON_NETWORK)
         return await self.prepare()
 
     def _has_change_in_place(self) -> bool:
-        """For a standalone container, `limits_version` counts the changes of its networks too."""
+        """Returns whether the leader has sent limits that have not been applied to the container yet.
+
+        For a standalone container, `limits_version` also counts the changes to its networks.
+        """
         return self.task.limits_version != self._tracker.status.limits.version
 
     async def apply_changes_in_place(self) -> None:
-        """Applies changes to a running task's resource limits, and to a standalone container's networks."""
+        """Applies each change to a running task's resource limits, or to a standalone container's networks.
+
+        Runs until it is cancelled, and reports the result of each change in the task's status.
+        """
         while True:
             await wait_until(self._has_change_in_place, self._pod.changed)
             task = self.task
@@ -132,7 +155,7 @@ class AppliedSettings:
         return types.LimitsStatus(version=task.limits_version, error=await self._change_networks(task))
 
     async def _change_networks(self, task: objects.Task) -> str:
-        """Returns why the change failed, or an empty string."""
+        """Attaches the container to the networks that `task` now lists. Returns an error message, or "" on success."""
         try:
             if task.spec.container.namespaces.network != "host":
                 previous = self.dependencies

@@ -1,9 +1,10 @@
-"""Drains a task before it stops: waits until it gets no new connections and its existing ones have closed.
+"""Connection draining: delays a task's stop until it gets no new connections and its open ones have closed.
 
 The leader reports when all nodes have removed the task from load balancing. Without a leader, the task waits for
-`defaults.STOP_DELAY_MS`. A task with a fixed stop delay waits for that instead.
+`defaults.STOP_DELAY_MS`. A task that has a fixed stop delay waits for that delay instead.
 
-A task with routes may wait longer than that, but only for clients outside its own networks, such as HAProxy.
+A task that serves routes may wait longer than the default delay, but only for clients outside its own networks, such as
+HAProxy.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from orch_support import loggers
 
 log = loggers.get("task")
 _POLL_INTERVAL_S: Final = 0.05
-#: A socket table larger than this is assumed to contain connections.
+#: The most that is read of /proc/PID/net/tcp. A larger socket table is assumed to contain connections.
 _TABLE_BYTES: Final = 1 << 20
 _LISTEN: Final = "0A"
 #: The states of connections that are established, opening, or closing with data in flight (include/net/tcp_states.h).
@@ -31,19 +32,28 @@ _OPEN: Final = frozenset({"01", "03", "04", "08", "09", "0B"})
 
 
 class ConnectionDrain:
-    """Tracks whether a task has been drained and may be stopped."""
+    """The connection draining of one task, which decides when the task's container may be stopped."""
 
     def __init__(self) -> None:
         self._drained = asyncio.Event()
         self._at_once = False
 
     def mark_drained(self, *, at_once: bool) -> None:
-        """Records that the task gets no new connections. With ``at_once``, existing ones need not finish."""
+        """Records that no node sends the task new connections any more.
+
+        With ``at_once``, the stop does not wait for the open connections to finish.
+        """
         self._at_once = self._at_once or at_once
         self._drained.set()
 
     async def delay_stop(self, task: Task, pid: int, exited: asyncio.Future[Any]) -> None:
-        """Lets a running task serve for its stop delay, or until its container has `exited`. `pid` is as in `wait`."""
+        """Delays the stop of a running task until its connections have drained or its stop delay has passed.
+
+        Args:
+            task: the task that is about to be stopped.
+            pid: a process in the task's network namespace.
+            exited: completes when the container exits, which ends the delay early.
+        """
         timeout_s = longest_stop_delay_ms(task) / 1000
         if fixed_stop_delay_ms(task) is not None:
             await asyncio.wait({exited}, timeout=timeout_s)
@@ -57,10 +67,13 @@ class ConnectionDrain:
             task_log.info("task.stop_delay_ended", confirmed=self._drained.is_set())
 
     async def wait(self, task: Task, pid: int) -> None:
-        """Waits until the task may be stopped. The caller must apply a timeout.
+        """Waits until the task is out of load balancing and its clients have disconnected.
+
+        The wait ends after the default stop delay, unless the task is still answering requests to its routes. That
+        further wait has no limit, so the caller must apply a timeout.
 
         Args:
-            task: the task.
+            task: the task that is about to be stopped.
             pid: a process in the task's network namespace.
         """
         with suppress(TimeoutError):
@@ -78,7 +91,10 @@ class ConnectionDrain:
 
 
 def has_clients(pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -> bool:
-    """Returns whether a listening TCP port in a process's network namespace has clients outside `ignored`."""
+    """Returns whether any listening TCP port in a process's network namespace has an open connection.
+
+    Connections from addresses in the `ignored` networks do not count.
+    """
     listening: set[str] = set()
     connected: set[str] = set()
     for name in ("tcp", "tcp6"):
@@ -102,7 +118,10 @@ def has_clients(pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -
 
 
 def _address(text: str) -> IPv4Address | IPv6Address:
-    """Parses ADDRESS:PORT from a socket table, where an address consists of 32-bit words in the host's byte order."""
+    """Returns the IP address in an ADDRESS:PORT field of /proc/net/tcp or tcp6.
+
+    The kernel writes the address in hexadecimal, as 32-bit words in the host's byte order.
+    """
     digits = text.partition(":")[0]
     packed = b"".join(int(digits[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(digits), 8))
     if len(digits) == 8:

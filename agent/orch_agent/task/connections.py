@@ -28,37 +28,48 @@ LOOPBACK: Final = ("127.0.0.1", "::1")
 def _open_socket(namespace: str | None, family: int) -> socket.socket:
     try:
         return _namespaces().open_socket(namespace, family, _KIND) if namespace else socket.socket(family, _KIND)
-    except KernelError as error:  # usually the file is there, but the namespace is no longer mounted on it
+    # Usually the namespace's file still exists, but the namespace is no longer mounted on it.
+    except KernelError as error:
         raise OSError(error.number if error.number in SHORTAGES else errno.ENOENT, str(error)) from error
 
 
 async def _connect(connection: socket.socket, address: str, port: int) -> None:
-    """Connects. A local handshake usually ends within the first call, which saves an iteration of the event loop."""
+    """Connects a non-blocking socket by polling connect(2), and raises OSError if the connection fails.
+
+    A local handshake usually completes within the first call, so polling saves an iteration of the event loop.
+    """
     while (result := connection.connect_ex((address, port))) in (errno.EINPROGRESS, errno.EALREADY):
-        if result == errno.EALREADY:  # the server's backlog is full, and the kernel retries after a second
+        if result == errno.EALREADY:  # The server's backlog is full, and the kernel retries after a second.
             await asyncio.sleep(_RETRY_S)
     if result:
         raise OSError(result, "")
-    if connection.getsockname()[1] == port:  # a socket that draws its target's port connects to itself
+    # TCP self-connect: if the ephemeral port happens to be the target port, the socket connects to itself.
+    if connection.getsockname()[1] == port:
         raise OSError(errno.ECONNREFUSED, "")
 
 
 async def connect_inside(namespace: str | None, addresses: Iterable[str], port: int) -> socket.socket:
-    """Returns a non-blocking TCP connection to the first address that accepts it, beginning with loopback.
+    """Opens a non-blocking TCP connection to a task's port, from inside the task's network namespace.
+
+    The loopback addresses are tried first, and then each of `addresses`, until one accepts the connection.
 
     Args:
-        namespace: the path at which the task's network namespace is mounted, or None for the node's.
+        namespace: the path at which the task's network namespace is mounted, or None for the node's namespace.
         addresses: the task's own IP addresses.
-        port: the port.
+        port: the TCP port to connect to.
 
     Raises:
-        OSError: a shortage, or the error of the first address. Usually nothing listens, or the namespace is gone.
+        OSError: the node is out of resources such as file descriptors, or no address accepted the connection. In the
+            second case, this is the error of the first address: usually nothing listens, or the namespace is gone.
     """
     return await connect_to_first(namespace, (*LOOPBACK, *addresses), port)
 
 
 async def connect_to_first(namespace: str | None, addresses: Iterable[str], port: int) -> socket.socket:
-    """Works like `connect_inside`, but tries only these addresses."""
+    """Returns a non-blocking TCP connection to the first of `addresses` that accepts it, in a network namespace.
+
+    The arguments and errors are those of `connect_inside`, but the loopback addresses are not added.
+    """
     errors = []
     for address in addresses:
         try:
@@ -75,7 +86,7 @@ async def connect_to_first(namespace: str | None, addresses: Iterable[str], port
 
 
 def describe_failure(error: OSError, port: int) -> str:
-    """Puts an error of a connection to a task into words."""
+    """Returns a message for the user that explains why a connection to a task's port failed."""
     if isinstance(error, ConnectionRefusedError):
         return f"nothing listens on port {port}"
     if isinstance(error, FileNotFoundError):

@@ -1,4 +1,4 @@
-"""What the task controllers of a node share."""
+"""Defines `TaskContext`, which gives each task controller access to the node's shared components."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from orch_proto import types_pb2 as types
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """The dependencies shared by all task controllers."""
+    """The components of the agent that all task controllers on a node share, such as the runtime and the records."""
 
     node_id: str
     runtime: Runtime

@@ -55,11 +55,11 @@ RECORD_RETRY_S = 5.0
 
 
 class TaskController:
-    """Runs one task on this node.
+    """Runs one task on this node: prepares, starts, monitors and stops its container, and reports its status.
 
     Args:
-        task: the task as assigned.
-        context: the shared dependencies.
+        task: the task as the leader assigned it.
+        context: the node's components that all task controllers share.
         record: the task's saved record after an agent restart. None for a new task.
         existing: the task's existing container after an agent restart.
     """
@@ -82,15 +82,15 @@ class TaskController:
         self.drain = ConnectionDrain()
         self.start_gate = StartGate()
         self._kill_reason: TaskFailure | None = None
-        #: False while the final status could not be saved.
+        #: False while the task's final status has yet to be saved, because writing the record failed.
         self._is_written = True
-        #: True from READY until the task may start.
+        #: True while the task is READY and waiting to be allowed to start.
         self._is_waiting = False
         self._context = context
         self._existing = existing
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
         self._settings = AppliedSettings(task, context, self.tracker, self._pod, record)
-        #: Every task has a link, even outside a pod, and its event also announces each change by the leader.
+        #: Set whenever the leader changes the task or its pod changes. Every task has a pod link, even outside a pod.
         self._task_or_pod_changed = self._pod.changed
         self._device_hooks = (
             DeviceHooks(task.id, context.records.directory(task.id), context.device_lock)
@@ -104,12 +104,12 @@ class TaskController:
 
     @property
     def task(self) -> objects.Task:
-        """The task as it is assigned now."""
+        """The latest version of the task that the leader has assigned."""
         return self._settings.task
 
     @property
     def status(self) -> types.TaskStatus:
-        """The observed status. Do not keep it across an ``await``: the tracker replaces the message."""
+        """The task's observed status. Do not keep it across an ``await``, because the tracker replaces the object."""
         return self.tracker.status
 
     @property
@@ -135,7 +135,7 @@ class TaskController:
 
     @property
     def has_container(self) -> bool:
-        """Whether its container has been started and not yet removed."""
+        """Whether the task's container has been started and not yet removed."""
         return self._started and not self.is_cleaned_up
 
     @property
@@ -145,11 +145,14 @@ class TaskController:
 
     @property
     def uses_layer(self) -> bool:
-        """Whether this run may write to the container's writable layer, or have it mounted."""
+        """Whether this task may have its container's writable layer mounted, or may be writing to the layer.
+
+        False while the task is READY and waiting to start, and after it has been cleaned up.
+        """
         return not self.is_cleaned_up and not self._is_waiting
 
     def update(self, task: objects.Task) -> None:
-        """Applies a new desired state, new limits or a new owner."""
+        """Accepts a new version of the task from the leader, with a new desired state, new limits or a new team."""
         if task.desired_state < self.task.desired_state:
             return  # The desired state never moves backwards.
         if task.team != self.task.team:
@@ -159,7 +162,7 @@ class TaskController:
         self._pod.update(task)
 
     def abandon(self) -> None:
-        """Stops the task because it is no longer assigned."""
+        """Stops the task without waiting for its connections, because the leader no longer assigns it to this node."""
         removed = copy.deepcopy(self.task)
         removed.desired_state = types.TASK_STATE_REMOVE
         self.drain.mark_drained(at_once=True)
@@ -171,11 +174,15 @@ class TaskController:
         await send_signal(self._context.runtime, self.task.id, signal.SIGKILL)
 
     def drop_dependencies(self) -> None:
-        """Drops a finished task's secrets. A local replacement needs them until a leader acknowledges the exit."""
+        """Deletes the node's copy of a finished task's secrets and other dependencies.
+
+        Call this only after a leader has acknowledged the task's exit. Until then, the node needs the dependencies to
+        create a replacement task without a leader.
+        """
         self._settings.drop_dependencies()
 
     def container_exited(self, exit_status: ContainerExit) -> None:
-        """Records the container's exit."""
+        """Tells the controller that the task's container has exited. Only the first call has an effect."""
         if not self._exit.done():
             self._exit.set_result(exit_status)
             self._pod.ended()
@@ -214,7 +221,7 @@ class TaskController:
         await self._clean_up()
 
     async def give_up(self, error: Exception) -> None:
-        """Fails the task and removes its container after `run` itself has raised."""
+        """Marks the task as failed and removes its container, as a last resort after `run` has raised `error`."""
         self._log.exception("task.controller_failed", error)
         self.output_closed.set()
         self.start_gate.open()
@@ -243,7 +250,11 @@ class TaskController:
             await self._watch()
 
     async def _create_container(self) -> bool:
-        """Starts a task that has no container. Returns False if it was stopped first."""
+        """Prepares and starts the container of a task that has none. Returns False if the task was stopped first.
+
+        Raises:
+            TaskFailure: the start failed, or the task had already started and the node has lost its container.
+        """
         if self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id:
             return await self._repeat_start()  # The previous agent died before the container could run.
         # After a reboot the record is gone, and only the leader knows that the task has started.
@@ -262,7 +273,10 @@ class TaskController:
         return True
 
     async def _repeat_start(self) -> bool:
-        """Repeats a start that never reached the runtime's records. Returns False if the task was stopped first."""
+        """Retries a start that an agent restart interrupted before the runtime had recorded the container.
+
+        Returns False if the task was stopped before it could start.
+        """
         await wait_until(lambda: self._should_stop() or self._pod.may_start, self._task_or_pod_changed)
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
@@ -272,7 +286,10 @@ class TaskController:
         return True
 
     async def _adopt_container(self, existing: ContainerView) -> bool:
-        """Takes over from the previous agent. Returns False if the container has already stopped as requested."""
+        """Takes over a container that was created before the agent restarted, and returns whether to monitor it.
+
+        Returns False if the task was told to stop and its container has already exited.
+        """
         if existing.exit is not None:
             if self._should_stop():
                 self.tracker.record_exit(existing.exit)
@@ -280,7 +297,7 @@ class TaskController:
                 return False
             self.container_exited(existing.exit)
         elif is_standalone(self.task) and not existing.started_at_unix_ms:
-            # The previous agent died while clients were attaching.
+            # The previous agent had created the container, but died while clients were attaching, before the start.
             started = await self._context.runtime.start(self.task.id)
             self.status.container.started_at_unix_ms = started.started_at_unix_ms
         return True
@@ -300,7 +317,7 @@ class TaskController:
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         self._is_waiting = True
         await wait_until(lambda: self._should_stop() or self._may_start(), self._task_or_pod_changed)
-        # A copy may have the writable layer open, and two mounts of it would corrupt it.
+        # A file copy may have the writable layer mounted, and mounting the layer twice would corrupt it.
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
             await run_unless(self._context.open_layers.wait(container_key(self.task)), self._wait_for_stop_request())
         if self._should_stop():
@@ -351,22 +368,25 @@ class TaskController:
 
     @property
     def main_task(self) -> objects.Task:
-        """The task whose network this one uses. Unless it is a sidecar, that is the task itself."""
+        """The task that owns this task's network namespace: the pod's main task for a sidecar, otherwise this task."""
         return self._pod.main_task
 
     async def connect(self, port: int) -> socket.socket:
-        """Connects to one of the task's TCP ports. Raises OSError."""
+        """Connects to one of the task's TCP ports from inside its network namespace. Raises OSError on failure."""
         return await self._context.preparer.networks.connect(self.main_task, port)
 
     async def _watch(self) -> None:
-        """Monitors the container until it exits, becomes unhealthy or must stop."""
+        """Monitors the started container until it exits, becomes unhealthy or is told to stop, and ends the task.
+
+        This includes running the post_start hooks and the health checks, and applying new limits.
+        """
         if self.prepared is None:
             self.prepared = await self._context.preparer.adopt(self.task)
         if self.status.state < types.TASK_STATE_RUNNING:
             await run_unless(self._run_post_start_hooks(), self._wait_for_stop_request())
         if self.prepared.health is not None and is_standalone(self.task):
             self.status.health.state = self.status.health.state or types.HEALTH_STATE_STARTING
-        # The health of a standalone container is only reported.
+        # A standalone container does not wait for its health check: its health is only reported.
         awaits_health = self.prepared.health is not None and not is_standalone(self.task)
         if not awaits_health and not self._should_stop():
             self._mark_running("started")
@@ -420,10 +440,10 @@ class TaskController:
         await wait_until(self._should_stop, self._task_or_pod_changed)
 
     async def _stop(self) -> None:
-        """Drains connections and stops the container. Returns once it has exited."""
+        """Drains the task's connections and stops its container. Returns once the container has exited."""
         assert self.prepared is not None
         if self._should_stop():
-            # Lets a restarted agent recognise the exit as a requested stop.
+            # Save the desired state, so that a restarted agent recognises the exit as a requested stop.
             self._settings.save(self.task)
         await self._pod.wait_for_turn()
         if self.status.state >= types.TASK_STATE_RUNNING and not self.tracker.paused:
@@ -433,7 +453,10 @@ class TaskController:
         self.tracker.record_exit(await self.terminate(self.prepared))
 
     async def terminate(self, settings: PreparedTask) -> ContainerExit:
-        """Stops the container with the signal and grace period of `settings`. The desired state does not change."""
+        """Stops the task's sidecars and then its container, and returns the container's exit status.
+
+        `settings` provides the stop signal and the grace period. The task's desired state does not change.
+        """
         await self._pod.stop_sidecars()
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
@@ -451,9 +474,10 @@ class TaskController:
     # ---- states ------------------------------------------------------------------------------------
 
     def _mark_running(self, message: str) -> None:
-        """Notes that the container is up, which lets its sidecars start. The task is RUNNING only once they run too.
+        """Notes that the container is up, which lets its sidecars start, and reports RUNNING once they run too.
 
-        Otherwise a pod would get traffic before all its members work. A task without sidecars is RUNNING at once.
+        Reporting it earlier would send traffic to a pod before all its members work. A task without sidecars is RUNNING
+        at once.
         """
         awaited = self._pod.up(self.status.container.pid, partial(self._mark_pod_running, message))
         if awaited and self.status.state < types.TASK_STATE_RUNNING:
@@ -461,7 +485,10 @@ class TaskController:
             self.tracker.report()
 
     def _mark_pod_running(self, message: str) -> None:
-        """Reports RUNNING, now that no sidecar is awaited. If this task is a sidecar, its target stops awaiting it."""
+        """Reports the task as RUNNING, once all of its sidecars are running.
+
+        If the task is itself a sidecar, its target also stops waiting for it.
+        """
         self._pod.release_target()
         if self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.advance(types.TASK_STATE_RUNNING, message, self.tracker.notice())
@@ -503,7 +530,7 @@ class TaskController:
         if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
             await asyncio.to_thread(self._context.finished_jobs.add, self.task.id)
         while not self._is_written:
-            # Until the status is saved, the container is the only record of how the task ended.
+            # Until the status is saved, the container is the only record of how the task ended, so keep the container.
             await asyncio.sleep(RECORD_RETRY_S)
             self._is_written = self._context.records.try_write_status(self.task.id, self.status)
         await delete_container(self._context.runtime, self.task)

@@ -16,7 +16,10 @@ from orch_proto import objects_pb2 as objects
 
 @dataclass(frozen=True, slots=True)
 class TaskDependencies:
-    """The objects that a task refers to, by ID. Objects that were not delivered are omitted."""
+    """The networks, secrets and configs that a task uses, each by ID.
+
+    Objects that the leader has not delivered to this node are omitted.
+    """
 
     networks: Mapping[str, objects.Network] = field(default_factory=dict)
     secrets: Mapping[str, objects.Secret] = field(default_factory=dict)
@@ -24,7 +27,7 @@ class TaskDependencies:
 
 
 def select_dependencies(task: objects.Task, assigned: AssignedObjects) -> TaskDependencies:
-    """Selects a task's dependencies from the node's assignments."""
+    """Returns the networks, secrets and configs that a task uses, picked from the objects assigned to the node."""
     networks = [attachment.network_id for attachment in task.networks]
     secrets = [reference.secret_id for reference in secret_references(task.spec.container)]
     configs = [use.config_id for use in task.spec.container.configs]
@@ -36,7 +39,7 @@ def select_dependencies(task: objects.Task, assigned: AssignedObjects) -> TaskDe
 
 
 def to_bytes(dependencies: TaskDependencies) -> bytes:
-    """Serialises dependencies as an assignment set."""
+    """Serialises a task's dependencies for its record, as a protobuf `AssignmentSet`."""
     message = dispatcher.AssignmentSet()
     for network in dependencies.networks.values():
         message.changes.add().assignment.network.CopyFrom(network)
@@ -48,13 +51,13 @@ def to_bytes(dependencies: TaskDependencies) -> bytes:
 
 
 def from_bytes(data: bytes) -> TaskDependencies:
-    """Parses the output of `to_bytes`.
+    """Parses the task dependencies that `to_bytes` has serialised.
 
     Raises:
         google.protobuf.message.DecodeError: the data is not valid.
     """
     items = [change.assignment for change in dispatcher.AssignmentSet.FromString(data).changes]
-    # A task must never mount a registry login, even if 0.1.0 has saved one with it.
+    # A task must never mount a registry login, even if orch 0.1.0 saved one among the task's secrets.
     items = [item for item in items if not item.secret.spec.registry]
     return TaskDependencies(
         networks={item.network.id: item.network for item in items if item.HasField("network")},

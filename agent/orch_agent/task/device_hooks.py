@@ -1,4 +1,7 @@
-"""Runs the `poststart` and `poststop` hooks of CDI devices on the node. As in OCI 1.2, a failure is only logged."""
+"""Runs the `poststart` and `poststop` hooks of CDI (Container Device Interface) devices on the node.
+
+As in the OCI runtime specification 1.2, the failure of such a hook is only logged.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,15 @@ log = loggers.get("task")
 
 
 class DeviceHooks:
-    """The hooks of one task. They are saved in its directory, which is their bundle, to outlast the agent.
+    """Runs the `poststart` and `poststop` hooks of one task's CDI devices.
+
+    The hooks are saved in a config.json in the task's directory, so that they survive an agent restart.
 
     Args:
         task_id: the task's ID.
-        bundle: its directory.
-        lock: shared by the node's tasks, so that none gets a device before the previous task's hooks have ended.
+        bundle: the task's directory, which the hooks see as the OCI bundle.
+        lock: shared by all tasks on the node, so that no task gets a device before the `poststop` hooks of the previous
+            task have finished.
     """
 
     def __init__(self, task_id: str, bundle: Path, lock: asyncio.Lock) -> None:
@@ -33,18 +39,21 @@ class DeviceHooks:
         self._lock = lock
 
     async def before_start(self, hooks: Mapping[str, list[Any]]) -> None:
-        """Waits for the hooks of tasks that have ended, and saves this one's. Raises OSError."""
+        """Waits for the `poststop` hooks of tasks that have ended, and then saves this task's hooks.
+
+        `hooks` has a list of OCI hooks for each stage, such as "poststart". Raises OSError if they cannot be saved.
+        """
         async with self._lock:
             if hooks:
                 self._config.write_text(json.dumps({"ociVersion": OCI_VERSION, "hooks": hooks}))
 
     async def after_start(self, pid: int) -> None:
-        """Runs the `poststart` hooks."""
+        """Runs the saved `poststart` hooks for the container whose main process is `pid`."""
         await self._run(self._saved("poststart"), status="running", pid=pid)
 
     @asynccontextmanager
     async def deleting(self) -> AsyncIterator[None]:
-        """Runs the `poststop` hooks after the block, which deletes the container."""
+        """Wraps the deletion of the task's container, and runs the saved `poststop` hooks after it."""
         if not (hooks := self._saved("poststop")):
             yield
             return
@@ -55,7 +64,7 @@ class DeviceHooks:
                 self._config.unlink()
 
     def _saved(self, name: str) -> list[Any]:
-        with suppress(OSError, ValueError):  # it has none, or was never started
+        with suppress(OSError, ValueError):  # The file is missing if the task has no hooks or was never started.
             return list(json.loads(self._config.read_text())["hooks"].get(name, ()))
         return []
 
@@ -65,7 +74,7 @@ class DeviceHooks:
             try:
                 code = await _execute(hook, json.dumps(state).encode())
                 why = f"it exited with {code}" if code else ""
-            except OSError as error:  # including TimeoutError, which has no text
+            except OSError as error:  # This includes TimeoutError, which has no message.
                 why = error.strerror or f"it took more than {hook['timeout']} s"
             if why:
                 log.warning("task.device_hook_failed", task=self._task_id, hook=hook["path"], why=why)

@@ -18,7 +18,10 @@ log = loggers.get("task")
 
 
 class FinishedJobs:
-    """The completed job tasks. Each is an empty file, so a power loss cannot leave a partial entry."""
+    """The IDs of the job tasks that have completed on this node, stored in a directory that survives a reboot.
+
+    Each ID is the name of an empty file, so a power loss cannot leave a partial entry.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -28,7 +31,7 @@ class FinishedJobs:
         return os.access(self._root / task_id, os.F_OK)
 
     def add(self, task_id: str) -> None:
-        """Records a completion and blocks until it is on disk. A failure is only logged."""
+        """Records that a job task has completed, and blocks until the entry is on disk. A failure is only logged."""
         try:
             self._root.mkdir(mode=0o700, exist_ok=True)
             write_file(self._root / task_id, b"")
@@ -42,8 +45,11 @@ class FinishedJobs:
             (self._root / task_id).unlink()
 
     def retain(self, task_ids: Container[str]) -> None:
-        """Removes the entries of all other tasks, such as those deleted while the node was down."""
+        """Removes the entries of all tasks that are not in `task_ids`.
+
+        This cleans up after tasks that were deleted while the node was down.
+        """
         for path in list(self._root.glob("*")):
-            # Do not remove a file that is still being written.
+            # Match temporary files by their task's ID too, so that a file that is still being written is not removed.
             if path.name.lstrip(".").partition(".")[0] not in task_ids:
                 self.discard(path.name)

@@ -1,7 +1,7 @@
-"""Keeps a snapshot's freeze apart from the work on a task that must not overlap with it.
+"""Mutual exclusion between freezing tasks for a volume snapshot and operations that need those tasks thawed.
 
-A container that starts, or a copy into one, would write to the volume during the freeze. A hook or a stop would spend
-its time limit frozen.
+Starting a container, or copying files into one, would write to the volume during the freeze. A hook or a graceful stop
+would use up its timeout while the container is frozen.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ TaskFilter = Callable[[Task], bool]
 
 
 class FreezeGate:
-    """Whichever begins first makes the other wait. A freeze that is still waiting delays nothing."""
+    """A lock between snapshot freezes and the operations on a task that need it thawed, such as a start or a stop.
+
+    Whichever side begins first makes the other side wait. A freeze that is itself still waiting does not delay any
+    operation.
+    """
 
     def __init__(self) -> None:
         self._freezes: list[TaskFilter] = []
@@ -26,7 +30,7 @@ class FreezeGate:
 
     @asynccontextmanager
     async def thawed(self, task: Task) -> AsyncIterator[None]:
-        """Waits until no freeze covers a task, and keeps it so during the block."""
+        """Waits until a task is not frozen for a snapshot, and makes new freezes of it wait during the block."""
         await wait_until(lambda: not any(covers(task) for covers in self._freezes), self._changed)
         key = object()
         self._busy[key] = task
@@ -37,12 +41,15 @@ class FreezeGate:
             self._changed.set()
 
     async def wait_until_idle(self, covers: TaskFilter) -> None:
-        """Returns once none of these tasks has to stay thawed."""
+        """Waits until none of the tasks that the filter `covers` matches is inside a `thawed` block."""
         await wait_until(lambda: not any(map(covers, self._busy.values())), self._changed)
 
     @contextmanager
     def closed(self, covers: TaskFilter) -> Iterator[None]:
-        """Makes the work on these tasks wait during the block. Enter it directly after `wait_until_idle`."""
+        """Marks the tasks that `covers` matches as frozen during the block, so that `thawed` waits for the block's end.
+
+        Enter the block directly after `wait_until_idle`, with no ``await`` in between.
+        """
         self._freezes.append(covers)
         try:
             yield

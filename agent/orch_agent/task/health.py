@@ -22,7 +22,8 @@ from orch_runtime.errors import InvalidConfig, WrongState
 from orch_support import loggers
 
 log = loggers.get("task")
-#: The kinds of refusal that a task's own settings or state cause. All others are the node's.
+#: The kinds of runtime error that the task's own settings or state cause, and which count as a failed probe. All other
+#: kinds are the node's fault.
 _OWN_REFUSALS = frozenset({InvalidConfig.kind, WrongState.kind, "too_large"})
 
 
@@ -36,7 +37,8 @@ class HealthPlan:
     retries: int
     start_period_s: float
     start_interval_s: float
-    #: Without a command, the node requests this path from this port, or only connects if the path is empty.
+    #: The port of an HTTP or TCP check, which has no command. The node requests `path` from this port, or only connects
+    #: if `path` is empty.
     port: int = 0
     path: str = ""
 
@@ -54,15 +56,16 @@ class HealthView:
 def plan_health(
     config: types.HealthConfig, image: HealthCheck | None, image_shell: tuple[str, ...] | None
 ) -> HealthPlan | None:
-    """Merges a service's health check with its image's. Returns None if there is none or it is disabled.
+    """Merges a service's health check with its image's, and applies the defaults.
 
-    As in Docker, a service that sets only the timing keeps the image's test.
+    Returns None if there is no health check or it is disabled. As in Docker, a service that sets only the timing keeps
+    the image's test.
     """
     test = tuple(config.test) or (image.test if image else ())
     command: tuple[str, ...]
     if has_port_check(config):
         command = ()
-        image = None  # the image's timing was chosen for its own test
+        image = None  # Ignore the image's timing, which was chosen for the image's own test.
     elif not test or test[0] == "NONE":
         return None
     elif test[0] == "CMD":
@@ -78,7 +81,8 @@ def plan_health(
         return from_image if from_image is not None else default_ms / 1000
 
     def interval(field: str, from_image: float | None, default_ms: int) -> float:
-        # As in Docker, 0 is the default. Anyone can write an image, so it has the minimum of a team.
+        # As in Docker, 0 means the default. Anyone can write an image, so an image's interval is subject to the same
+        # minimum as a team's.
         inherited_s = max(from_image or default_ms / 1000, defaults.TEAM_PROBE_MS / 1000)
         return float(getattr(config, field)) / 1000 or inherited_s
 
@@ -107,12 +111,12 @@ def _retries(config: types.HealthConfig, image: HealthCheck | None) -> int:
 
 
 def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str, age_s: float) -> HealthView:
-    """Returns the container's health after a probe.
+    """Returns the container's new health state and failure count, given the result of one probe.
 
     Args:
         plan: the health check.
         view: the health before the probe.
-        passed: whether the probe exited with status 0 in time.
+        passed: whether the probe succeeded in time.
         output: the probe's output.
         age_s: the container's uptime when the probe started.
     """
@@ -128,7 +132,7 @@ def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str
 
 
 def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
-    """Returns the delay before the next probe, measured from the end of the last probe or from the start.
+    """Returns the seconds until the next health probe, from the end of the last probe or the container's start.
 
     Docker runs the first probe after a full interval, which needlessly delays every new task. Here it runs after a
     tenth of the interval, and after one second at most. During the start period, probes use the start interval if that
@@ -189,7 +193,7 @@ async def run_next_probe(
 
 
 async def _probe(runtime: Runtime, container_id: str, plan: HealthPlan, connect: Connector) -> tuple[bool, str]:
-    """Returns whether a probe has passed, and its output."""
+    """Runs one command, HTTP or TCP health probe, and returns whether it passed and its output."""
     if plan.port or plan.path:
         return await probe_port(connect, plan.port, plan.path, plan.timeout_s)
     probe = await runtime.execute(
@@ -201,7 +205,11 @@ async def _probe(runtime: Runtime, container_id: str, plan: HealthPlan, connect:
 
 
 def _after_skipped_probe(container_id: str, view: HealthView, reason: str) -> HealthView:
-    """Keeps the state and the count of failures. A neighbour may be why the node cannot start a probe."""
+    """Returns the container's health after a probe that the node could not start, and logs the reason.
+
+    The state and the failure count stay as they were, because the container is not at fault: another task may have used
+    up the node's resources.
+    """
     output = f"the node could not start the check: {reason}"
     if output != view.last_output:
         log.warning("task.health_check_skipped", task=container_id, why=reason)

@@ -36,10 +36,12 @@ class HealthMonitor:
         self._health = HealthView()
 
     async def run(self, plan: HealthPlan | None, mark_running: Callable[[str], None]) -> TaskFailure:
-        """Runs health checks, and returns the failure when a service's task is unhealthy. It never returns otherwise.
+        """Runs health probes until a service's task is unhealthy, and returns the failure that ends the task.
+
+        For a standalone container, or without a health check, it runs until it is cancelled.
 
         Args:
-            plan: the check, if the container has one.
+            plan: the health check, or None if the container has none.
             mark_running: called with a status message when a service's task becomes healthy.
         """
         if plan is None:
@@ -47,7 +49,7 @@ class HealthMonitor:
         tracker = self._tracker
         if self._is_standalone:
             self._health = HealthView(tracker.status.health.state, tracker.status.health.failing_streak)
-        elif tracker.status.state >= types.TASK_STATE_RUNNING:  # it was healthy under the previous agent
+        elif tracker.status.state >= types.TASK_STATE_RUNNING:  # The task was healthy before the agent restarted.
             self._health = HealthView(types.HEALTH_STATE_HEALTHY)
         while True:
             before = self._health

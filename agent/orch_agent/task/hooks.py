@@ -12,7 +12,7 @@ from orch_proto import types_pb2 as types
 
 
 async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[types.Hook], timeout_s: float) -> None:
-    """Runs hooks in order.
+    """Runs a task's post_start or pre_stop hooks in its container, one after another.
 
     Args:
         runtime: the container runtime.
@@ -22,8 +22,8 @@ async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[t
         timeout_s: the total timeout for all hooks.
 
     Raises:
-        TaskFailure: a hook failed or timed out. The remaining hooks were skipped. The message quotes the hook's
-            output, so it must not be logged.
+        TaskFailure: a hook failed or timed out. The remaining hooks were skipped. The message quotes the hook's output,
+            so it must not be logged.
     """
     deadline = asyncio.get_running_loop().time() + timeout_s
     for number, hook in enumerate(hooks, 1):

@@ -28,12 +28,13 @@ log = loggers.get("task")
 
 
 class TaskImages:
-    """The images of this node's tasks.
+    """Provides the images that this node's tasks need, from the local store, a registry or another node.
 
     Args:
-        store, containers: the node's stores.
-        assigned: returns the current assignments.
-        pull: pulls an image from its registry, with the cluster's credentials if there are any.
+        store: the node's image store.
+        containers: the records of the node's standalone containers, which name their images.
+        assigned: returns the node's current assignments.
+        pull: pulls an image from its registry, given its reference, the cluster's credentials if any, and the platform.
         fetch: fetches an image from another node by name and ID.
     """
 
@@ -54,10 +55,11 @@ class TaskImages:
         self._lookups: SingleFlight[ImageInfo] = SingleFlight()
 
     async def ensure(self, task: objects.Task, check_policy: Callable[[Task], object]) -> ImageInfo:
-        """Returns a task's image. A missing one is obtained from its registry or from another node.
+        """Returns a task's image, first pulling it or fetching it from another node if this node lacks it.
 
         Raises:
-            TaskFailure: there is no such image, or `check_policy` refuses the task before anything is pulled.
+            TaskFailure: there is no such image, or `check_policy` refuses the task. The policy is checked before
+                anything is pulled.
         """
         spec = task.spec.container
         if self._kept_image(task):
@@ -92,7 +94,8 @@ class TaskImages:
                 task_platform(task),
             )
         except ImageError as error:
-            with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do
+            # Fall back to an older variant of the image that the node already has.
+            with contextlib.suppress(ImageNotFound):
                 await asyncio.to_thread(select, self.store, desired, task_platform(task))
                 return
             if "@" not in desired:
@@ -115,12 +118,15 @@ class TaskImages:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 
     def _kept_image(self, task: objects.Task) -> str:
-        """Returns the ID of the image on which a standalone container was created, wherever its tag points now."""
+        """Returns the ID of the image from which a standalone container was created, even if the tag has since moved.
+
+        Returns "" if the task has no container record on this node.
+        """
         kept = self._containers.records.get(container_key(task))
         return kept.image_id if kept else ""
 
     def use(self, image: ImageInfo) -> tuple[str, ...]:
-        """Marks an image as used, and returns its layers."""
+        """Marks an image as used in the store, and returns the directories of its layers, topmost first."""
         self.store.mark_used(image.id)
         try:
             return self.store.lower_dirs(image)
@@ -129,7 +135,11 @@ class TaskImages:
 
 
 def task_platform(task: Task) -> str:
-    """Returns the service's platform for this node. Empty if none is specified or the image is pinned by ID."""
+    """Returns the platform, such as "linux/amd64", for which this node should select a task's image.
+
+    It is one of the service's platforms that the node can run, preferably the native one. Returns "" if the service
+    lists no such platform, or if the image is pinned by ID.
+    """
     pin = task.spec.container.image_digest
     if pin and "@" not in pin:
         return ""

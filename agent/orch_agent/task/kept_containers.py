@@ -1,7 +1,8 @@
-"""Keeps the files of standalone containers between their runs, until the leader no longer assigns them.
+"""Keeps the files of standalone containers between their runs, until the leader no longer assigns the containers.
 
-A reboot erases the records of tasks. So each container has a record on disk, which protects its writable layer, its
-image and its volumes before any leader responds. See docs/decisions/0079-containers-own-their-files.md.
+Each run of a standalone container is a task, and a reboot erases the records of tasks. So each container also has a
+record on disk, which protects its writable layer, its image and its volumes from removal even before a leader responds.
+See docs/decisions/0079-containers-own-their-files.md.
 """
 
 from __future__ import annotations
@@ -23,25 +24,26 @@ from orch_support.cancellation import TaskGroup
 from orch_support.loggers import report_damage
 from orch_support.state_files import write_file
 
-#: How long a request waits for the files of removed containers to go.
+#: How long a request waits for the files of removed containers to be deleted.
 _REMOVAL_WAIT_S: Final = 3.0
 
 
 class KeptContainer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a container needs from its node."""
+    """The on-disk record of a standalone container, with the image and volumes that the node must keep for it."""
 
     name: str
-    #: The image below its writable layer. Empty if the record was damaged.
+    #: The ID of the image below the container's writable layer. Empty if the record was damaged.
     image_id: str = ""
     volumes: list[str] = msgspec.field(default_factory=list)
-    #: Its anonymous volumes go with it (``--rm``).
+    #: Whether the container's anonymous volumes are removed with it (``--rm``).
     auto_remove: bool = False
-    #: The IDs of the node and of the leadership that last assigned it. Any other leader may just have forgotten it.
+    #: "NODE_ID/LEADERSHIP_ID" of the last assignment of the container. If any other leader does not assign the
+    #: container, that leader may have forgotten it rather than removed it.
     assigned_in: str = ""
 
 
 class _Holder(NamedTuple):
-    """The run that has a container's files. The ID is empty while they are being removed."""
+    """The task that has the lock on a container's files. `task_id` is empty while the files are being removed."""
 
     task_id: str
     released: asyncio.Event
@@ -51,12 +53,15 @@ _Delete = Callable[[str, KeptContainer], None]
 
 
 class KeptContainers:
-    """The standalone containers that have files on this node, with one record each in the directory `root`."""
+    """Records which standalone containers have files on this node, and locks and removes those files.
+
+    Each container has one record file in the directory `root`.
+    """
 
     def __init__(self, root: Path) -> None:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._root = root
-        #: By `container_key`. Only the event loop changes it. Threads must iterate over a copy.
+        #: The records by `container_key`. Only the event loop changes this dict, and threads must iterate over a copy.
         self.records = {path.name: _read(path) for path in root.iterdir() if not path.name.startswith(".")}
         self._on_disk = dict(self.records)
         self._disk_lock = threading.Lock()
@@ -70,7 +75,10 @@ class KeptContainers:
         await asyncio.to_thread(self._flush, key)
 
     def _flush(self, key: str) -> None:
-        """Writes or deletes a record's file. It takes the latest record, so the order of threads does not matter."""
+        """Makes a container's record file match the record in memory, by writing or deleting the file.
+
+        Each call writes the latest record, so the order in which threads run does not matter.
+        """
         with self._disk_lock:
             if (container := self.records.get(key)) is None:
                 self._on_disk.pop(key, None)
@@ -80,11 +88,14 @@ class KeptContainers:
                 self._on_disk[key] = container
 
     def mounting_containers(self, volume: str) -> dict[str, str]:
-        """Returns the containers that have a volume, as their recorded names by key."""
+        """Returns the standalone containers whose records list a volume, as a dict from container key to name."""
         return {key: each.name for key, each in list(self.records.items()) if volume in each.volumes}
 
     async def acquire(self, key: str, task_id: str) -> None:
-        """Waits until no other run has a container's files. Two mounts of one writable layer would corrupt it."""
+        """Locks a standalone container's files for a task, waiting until any other task has released them.
+
+        Two runs of the container must not overlap, because mounting one writable layer twice would corrupt it.
+        """
         while True:
             holder = self._holders.setdefault(key, _Holder(task_id, asyncio.Event()))
             if holder.task_id == task_id:
@@ -92,12 +103,15 @@ class KeptContainers:
             await holder.released.wait()
 
     def release(self, key: str, task_id: str) -> None:
-        """Undoes `acquire`, if the task has the files."""
+        """Releases a task's lock on a container's files. Does nothing if the task does not have the lock."""
         if key in self._holders and self._holders[key].task_id == task_id:
             self._holders.pop(key).released.set()
 
     def note_assigned(self, keys: Collection[str], assigned_in: str, group: TaskGroup) -> None:
-        """Updates the records of containers that a leader assigns for the first time."""
+        """Stores `assigned_in` in the records of the containers in `keys`, which the current leader has assigned.
+
+        Only the records that change are written, in a background task of `group`.
+        """
         changed = {
             key: replace(container, assigned_in=assigned_in)
             for key, container in self.records.items()
@@ -114,7 +128,10 @@ class KeptContainers:
             group.create_task(asyncio.to_thread(flush))
 
     def retain(self, keys: Collection[str], group: TaskGroup, delete: _Delete) -> None:
-        """Starts removing all other containers. `delete` removes the files of one, and runs in a thread."""
+        """Starts removing, in `group`, the files and records of all standalone containers that are not in `keys`.
+
+        `delete` removes the files of one container, and is called in a thread.
+        """
         for key in set(self.records).difference(keys, self._removals):
             self._removals[key] = group.create_task(self._remove(key, delete))
 
@@ -127,11 +144,13 @@ class KeptContainers:
         await self.acquire(key, "")
         await self.open_layers.wait(key)
         with FaultBoundary(key):
-            # Otherwise the container would count as mounting the anonymous volumes that go with it.
+            # Clear the volumes first. Otherwise the container would count as mounting the anonymous volumes that are
+            # removed with it.
             kept = self.records[key] = replace(self.records[key], volumes=[])
             await run_for_client(f"container {kept.name}", partial(delete, key, kept))
             del self.records[key]
-            await asyncio.to_thread(self._flush, key)  # last, so that an interrupted removal is repeated
+            # Delete the record last, so that an interrupted removal is repeated.
+            await asyncio.to_thread(self._flush, key)
         self.release(key, "")
         del self._removals[key]
 

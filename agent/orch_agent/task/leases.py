@@ -1,7 +1,12 @@
-"""The node's side of leases: it marks volumes, fences their tasks, and asks the leader for renewals (decision 108).
+"""The node's side of volume leases, which prevent split brain in an automatic failover (decision 108).
 
-A session has at most one unanswered request, and the next one describes the node after that answer. So the leader never
-takes a report of a fence for current after it has allowed the node to lift that fence.
+The tasks that mount a volume with `failover` may send traffic only while the leader keeps renewing the volume's lease.
+The node *marks* such a volume with a file on disk, and *fences* its tasks: a firewall rule in their network namespace
+blocks their packets once the lease expires.
+
+A session has at most one unanswered renewal request, and the next request describes the node's state after that answer.
+So the leader never mistakes an old report of a fence for a current one after it has allowed the node to lift that
+fence.
 """
 
 from __future__ import annotations
@@ -36,13 +41,13 @@ _CALL_TIMEOUT_S: Final = 5.0
 
 
 class LeasedTask(Protocol):
-    """What a lease needs of a task's controller."""
+    """The part of a task's controller that `NodeLeases` needs to fence the task."""
 
     tracker: StatusTracker
 
     @property
     def task(self) -> Task:
-        """The task as it is assigned now."""
+        """The latest version of the task that the leader has assigned."""
 
     @property
     def has_network(self) -> bool:
@@ -50,22 +55,22 @@ class LeasedTask(Protocol):
 
 
 class _Saved(msgspec.Struct):
-    """The ends of the leases, for the next daemon. They mean nothing after a reboot."""
+    """The expiry time of each volume's lease, saved for a restart of orchd. The times are invalid after a reboot."""
 
     boot_id: str
     until_ms: dict[str, int]
 
 
 class NodeLeases:
-    """The leases of this node's volumes.
+    """Renews the leases of this node's volumes, and fences their tasks so that traffic stops when a lease expires.
 
     Args:
         marks: a directory with an empty file for each volume whose tasks must be fenced. It survives a reboot.
-        saved: the file for the ends of the leases.
+        saved: the file in which the expiry times of the leases are saved.
         network: the link to the network process.
         controllers: returns the controllers of all tasks.
         named_volumes: returns the volumes that a task mounts.
-        adopted: waits until `controllers` includes the tasks of the previous daemon.
+        adopted: waits until `controllers` includes the tasks from before orchd restarted.
     """
 
     def __init__(
@@ -86,9 +91,10 @@ class NodeLeases:
         self._adopted = adopted
         self._on_disk = {path.name for path in marks.glob("*") if VOLUME_NAME.match(path.name)}
         known = self._read_saved() if self._on_disk else {}
-        #: The end of each marked volume's lease. A volume that is only in `_on_disk` is having its fences lifted.
+        #: When each marked volume's lease expires, in milliseconds since boot. A volume that is in `_on_disk` but not
+        #: here is having its fences lifted.
         self._until_ms = {volume: known.get(volume, 0) for volume in self._on_disk}
-        #: The volumes whose tasks are all fenced. `fence_before_start` keeps that true.
+        #: The volumes whose tasks all have a fence. `fence_before_start` keeps that true for new tasks.
         self._fenced: set[str] = set()
         self._expired: set[str] = set()
         self._interval_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
@@ -96,7 +102,7 @@ class NodeLeases:
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._must_ask = asyncio.Event()
-        #: Set while the last answer has been applied as far as possible.
+        #: Set while the leader's last answer has been applied as far as possible.
         self._settled = asyncio.Event()
         self._enforced = asyncio.Event()
         self._answer: asyncio.Future[LeaseAnswer] | None = None
@@ -104,7 +110,10 @@ class NodeLeases:
     # ---- the session ---------------------------------------------------------------------------------
 
     async def renew(self, send: Callable[[LeaseRequest], Awaitable[None]]) -> None:
-        """Asks for renewals as long as a session lasts. A node without marks only waits to be prompted."""
+        """Sends the leader a lease renewal request at regular intervals, for as long as the session lasts.
+
+        A node without leased volumes sends a request only when the leader prompts it.
+        """
         if self._until_ms:
             self._must_ask.set()
         sent_ms = 0
@@ -120,10 +129,10 @@ class NodeLeases:
             self._accept(await self._answer, sent_ms)
             await self._settled.wait()
             if set(request.marked) != self._until_ms.keys() or set(request.fenced) != self._fenced:
-                self._must_ask.set()  # the leader waits to be notified of the change
+                self._must_ask.set()  # The leader is waiting to learn that the marks or fences have changed.
 
     def receive(self, answer: LeaseAnswer) -> None:
-        """Handles a message from the leader."""
+        """Handles a lease message from the leader: the answer to a renewal request, or a prompt to send a request."""
         if answer.is_prompt:
             self._must_ask.set()
         elif self._answer is not None and not self._answer.done():
@@ -133,7 +142,7 @@ class NodeLeases:
         self._interval_s = answer.duration_ms / defaults.LEASE_RENEWALS / 1000
         for volume in filter(VOLUME_NAME.match, answer.renewed):
             self._until_ms[volume] = sent_ms + answer.duration_ms
-        # The tasks that mount a replaced copy stay fenced until they have stopped.
+        # If the node's copy of a volume was replaced, the tasks that mount it stay fenced until they have stopped.
         unused = set(answer.replaced)
         if unused:
             unused -= self._volumes_of(
@@ -146,7 +155,10 @@ class NodeLeases:
         self._changed.set()
 
     async def hand_back(self) -> None:
-        """Has the leader lift the fences, because this daemon exits and leaves its tasks running."""
+        """Asks the leader to end this node's leases before orchd exits, and waits briefly until the fences are lifted.
+
+        The tasks keep running without orchd, and their traffic would otherwise be blocked when the leases expire.
+        """
         self._is_restarting = True
         if self._until_ms:
             self._must_ask.set()
@@ -159,7 +171,11 @@ class NodeLeases:
     # ---- fences --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Applies each answer. Without a leader, it repairs fences and reports those that the kernel has closed."""
+        """Keeps the marks on disk and the tasks' fences in line with the leader's answers, until it is cancelled.
+
+        Even without a leader, it periodically repairs the fences, and notes expired leases in the status of their
+        tasks.
+        """
         await self._adopted()
         while True:
             self._changed.clear()
@@ -168,16 +184,18 @@ class NodeLeases:
             if not self._changed.is_set():
                 self._settled.set()
             self._enforced.set()
-            # A suspend stops the kernel's timeouts, so no wait is as long as a lease.
+            # The kernel's timeouts stand still while the host is suspended, so always check again well within a lease.
             left_s = [(until_ms - boot_time_ms()) / 1000 for until_ms in self._until_ms.values()]
             wait_s = min([2 * self._interval_s, *(each for each in left_s if each > 0)])
             await wait_for_event(self._changed, wait_s if self._on_disk or self._until_ms else None)
 
     async def fence_before_start(self, controller: LeasedTask) -> None:
-        """Fences a task that is about to start, if it needs that. A later mark finds it among the controllers.
+        """Sets up the fence of a task that is about to start, if the task or its pod mounts a volume with a lease.
+
+        If the volume gets its lease later, `_enforce` finds the task among the controllers and fences it then.
 
         Raises:
-            TaskFailure: it cannot be fenced.
+            TaskFailure: the task could bypass the fence, or the network process cannot set the fence up.
         """
         if not self._until_ms:
             return
@@ -196,14 +214,14 @@ class NodeLeases:
                 raise TaskFailure(f"cannot set up the lease: {error}", FAILURE_REASON_NETWORK) from error
 
     async def _enforce(self) -> None:
-        """Makes the disk and the kernel match `_until_ms`."""
+        """Updates the mark files on disk and the fences in the kernel to match the leases in `_until_ms`."""
         async with self._lock:
             marked = set(self._until_ms)
             lifted = self._on_disk - marked
             self._log_expiry()
             failed: set[str] = set()
             try:
-                # A fence without a mark would never be renewed, so the mark comes first and goes last.
+                # A fence without a mark would never be renewed, so the mark is written first and removed last.
                 await asyncio.to_thread(self._write, dict(self._until_ms), marked - self._on_disk)
                 self._on_disk |= marked
                 for main_id, members in self._namespaces_of(marked | lifted).items():
@@ -229,7 +247,10 @@ class NodeLeases:
         return not self._bypass(members)
 
     async def _set_fence(self, main_id: str, members: Collection[LeasedTask]) -> None:
-        """Gives a namespace the earliest end of its volumes' leases. Without such a volume, it lifts the fence."""
+        """Sets the fence of a network namespace to block traffic when the first lease of its tasks' volumes expires.
+
+        The fence is lifted if none of the tasks in `members` mounts a volume with a lease.
+        """
         ends = {volume: self._until_ms[volume] for volume in self._volumes_of(members, self._until_ms)}
         fields = {"task_id": main_id, "until_ms": min(ends.values(), default=None)}
         await self._network.call(OP_FENCE, fields, timeout_s=_CALL_TIMEOUT_S, retry=True)
@@ -238,13 +259,13 @@ class NodeLeases:
             member.tracker.record_fence(min(ended, default=""))
 
     def _namespaces_of(self, volumes: Collection[str]) -> dict[str, list[LeasedTask]]:
-        """Returns the `_namespaces` that have a task which mounts one of these volumes."""
+        """Returns the tasks of each network namespace in which a task mounts one of `volumes`, by main task ID."""
         return {
             main_id: members for main_id, members in self._namespaces().items() if self._volumes_of(members, volumes)
         }
 
     def _namespaces(self) -> dict[str, list[LeasedTask]]:
-        """Returns all tasks in each network namespace, by the ID of its main task."""
+        """Groups the node's tasks by network namespace. Each key is the ID of the main task that owns the namespace."""
         members = defaultdict(list)
         targets = {controller.task.id: controller.task.target_task_id for controller in self._controllers()}
         for controller in self._controllers():
@@ -282,7 +303,8 @@ class NodeLeases:
             write_file(self._marks / volume, b"")
             log.info("lease.started", volume=volume)
         if until_ms:
-            with suppress(OSError):  # an older end only makes the next daemon close the fence early
+            # If the write fails, an outdated expiry time only makes a restarted orchd block the traffic early.
+            with suppress(OSError):
                 write_file(self._saved, msgspec.json.encode(_Saved(boot_id(), until_ms)), durable=False)
 
     def _read_saved(self) -> dict[str, int]:
@@ -294,7 +316,10 @@ class NodeLeases:
 
 
 def _main_task_id(task_id: str, targets: Mapping[str, str]) -> str:
-    """Returns the ID of the main task of a task's pod. A sidecar's target may itself be a sidecar."""
+    """Returns the ID of the main task of a task's pod, by following the chain of sidecars to its end.
+
+    `targets` maps each task's ID to the ID of the task whose network namespace it joins, or to "".
+    """
     seen = set()
     while task_id not in seen and targets.get(task_id):
         seen.add(task_id)

@@ -13,7 +13,7 @@ from orch_runtime.config.resources import check_limits
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LimitsPlan
 
-#: The values that lift each limit. A removed limit must be reset explicitly.
+#: The value that means "no limit" for each limit. A limit that was removed must be reset explicitly.
 _NONE: Final[LimitsPlan] = {
     "memory_bytes": -1,
     "memory_swap_bytes": -1,
@@ -27,7 +27,7 @@ _NONE: Final[LimitsPlan] = {
 
 
 def limits_of(task: objects.Task) -> LimitsPlan:
-    """Returns all of a task's limits, including explicit values for those that are unset.
+    """Returns a task's cgroup limits for an update of its container, with "no limit" for each limit that is unset.
 
     Raises:
         InvalidConfig, TaskFailure: a limit is not valid.
@@ -39,9 +39,9 @@ def limits_of(task: objects.Task) -> LimitsPlan:
 
 
 async def set_limits(runtime: Runtime, task: objects.Task) -> types.LimitsStatus:
-    """Applies a task's limits to its container.
+    """Applies a task's resource limits to its running container, and returns the outcome for the task's status.
 
-    On failure, keeps the old limits and reports the error in the status.
+    On failure, the container keeps its old limits and the result contains the error.
     """
     status = types.LimitsStatus(version=task.limits_version)
     try:

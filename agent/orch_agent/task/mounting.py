@@ -27,7 +27,7 @@ log = loggers.get("task")
 
 
 class TaskMounter:
-    """Mounts images, volumes with driver options, and writable layers of a fixed size."""
+    """Mounts a task's image mounts, volumes with driver options and fixed-size writable layer on the node."""
 
     def __init__(
         self,
@@ -47,14 +47,21 @@ class TaskMounter:
         self._runtime = runtime
 
     async def mount(self, task: objects.Task, image: ImageInfo) -> dict[str, Path]:
-        """Returns the mount points by their targets in the container. Raises `TaskFailure`."""
+        """Mounts the images, volumes with driver options and fixed-size writable layer that a task needs.
+
+        Returns:
+            The mount points on the node, by their target paths in the container.
+
+        Raises:
+            TaskFailure: a mount failed.
+        """
         mounted = await self._mount_images(task)
         mounted |= await self._mount_volumes(task, image)
         mounted |= await self._mount_layer(task)
         return mounted
 
     async def unmount(self, task: objects.Task) -> None:
-        """Undoes `mount`."""
+        """Releases the mounts that `mount` made for a task, and unmounts each one that no other task uses."""
         if task.spec.container.mounts or task.spec.container.storage_size_bytes:
             await self._mount_points.release(lambda task_id: task_id == task.id)
 
@@ -86,9 +93,10 @@ class TaskMounter:
         return await mounts.mount_volumes(task, layers, node=self._node(), points=self._mount_points, cgroups=cgroups)
 
     async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
-        """Mounts a file system of size `storage_opt.size` for the writable layer, which has the target "/".
+        """Mounts a file system of size `storage_opt.size` to contain the task's writable layer.
 
-        If none is mounted, the size limit is enforced by monitoring the layer instead.
+        Returns its mount point under the key "/", or an empty dict if nothing was mounted. In that case, any size limit
+        is enforced by monitoring the layer instead.
         """
         size_bytes = task.spec.container.storage_size_bytes
         if not size_bytes:
@@ -96,11 +104,12 @@ class TaskMounter:
         key = container_key(task)
         backing_file = self._snapshots.backing_file(key)
         if self._snapshots.upper(key).exists():
-            return {}  # an earlier run has written to a plain directory
+            return {}  # An earlier run of the container has already written its layer to a plain directory.
         try:
             return {"/": await self._mount_points.mount_layer(task, backing_file, size_bytes)}
         except VolumeError as error:
-            if is_standalone(task) and backing_file.exists():  # it must not start without its files
+            # The container's files are in the backing file, and it must not start without them.
+            if is_standalone(task) and backing_file.exists():
                 message = f"cannot mount the container's files ({backing_file}): {error}"
                 raise TaskFailure(message, types.FAILURE_REASON_MOUNT) from error
             log.warning("task.no_hard_disk_limit", task=task.id, why=str(error), instead="the layer is monitored")

@@ -26,12 +26,12 @@ log = loggers.get("task")
 
 
 class TaskNetworks:
-    """The network attachments of this node's tasks.
+    """Attaches this node's tasks to their networks and detaches them, through the network process.
 
     Args:
         network: the link to the network process.
         attach: sends ``attach`` or ``reattach`` to the network process, and returns the path of the namespace.
-        assigned: returns the current assignments.
+        assigned: returns the node's current assignments.
         namespaces: the directory in which the network process mounts network namespaces.
     """
 
@@ -48,25 +48,31 @@ class TaskNetworks:
         self._assigned_objects = assigned
 
     async def attach(self, task: objects.Task, dependencies: TaskDependencies) -> str | None:
-        """Returns the path of the task's network namespace, or None if it has none. Raises `TaskFailure`."""
+        """Attaches a task to its networks, and returns the path of its network namespace.
+
+        Returns None for a sidecar or a task on the host network, which has no namespace of its own.
+
+        Raises:
+            TaskFailure: a host port is in use, or the network process failed.
+        """
         mode = task.spec.container.namespaces.network
         if mode == "host" or task.target_task_id:
             return None
-        if not is_standalone(task):  # a container takes its ports when it starts
+        if not is_standalone(task):  # A standalone container's host ports are checked later, when it starts.
             await self.check_host_ports(task)
         return await self._send_networks(network_protocol.OP_ATTACH, task, dependencies)
 
     async def reattach(self, task: objects.Task, dependencies: TaskDependencies, previous: Collection[str]) -> None:
-        """Updates a running task's networks. `previous` holds the IDs of the networks it was attached to.
+        """Changes the networks of an attached task. `previous` has the IDs of the networks that it was attached to.
 
         Raises:
-            TaskFailure: the network process refused them.
+            TaskFailure: the network process refused the new networks.
         """
         await self._send_networks(network_protocol.OP_REATTACH, task, dependencies)
         # These networks could not be removed when they were unassigned, because the task was still attached to them.
         for network_id in previous:
             if network_id not in self._assigned_objects().networks:
-                with contextlib.suppress(LinkRefused, LinkLost):  # reconciliation retries
+                with contextlib.suppress(LinkRefused, LinkLost):  # The next reconciliation retries the removal.
                     await self._network.call(network_protocol.OP_NETWORK_REMOVE, {"id": network_id})
 
     async def _send_networks(self, operation: str, task: objects.Task, dependencies: TaskDependencies) -> str:
@@ -95,14 +101,14 @@ class TaskNetworks:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error
 
     async def connect(self, task: objects.Task, port: int) -> socket.socket:
-        """Connects to a TCP port of a task, as one of its own processes would. Raises OSError."""
-        # Unlike a PID, the path cannot come to mean another task.
+        """Connects to a task's TCP port from inside the task's network namespace. Raises OSError on failure."""
+        # Identify the namespace by its path, because a PID could be reused by another task.
         path = None if task.spec.container.namespaces.network == "host" else f"{self._namespaces}/task-{task.id}"
         addresses = (address.partition("/")[0] for attachment in task.networks for address in attachment.addresses)
         return await connect_inside(path, (*addresses, OWN_NAME_ADDRESS), port)
 
     async def check_host_ports(self, task: objects.Task) -> None:
-        """Fails the task if another program on this node uses one of its host-mode ports."""
+        """Raises `TaskFailure` if another process on this node uses a port that the task publishes in host mode."""
         ports = [port for port in task.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
         try:
             probes = await try_ports(self._network, ports)
@@ -114,7 +120,10 @@ class TaskNetworks:
                 raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
 
     def detach(self, task: objects.Task) -> None:
-        """Schedules the task's detachment from its networks, ahead of later requests. Does not wait for it."""
+        """Asks the network process to detach a task from its networks, without waiting for the result.
+
+        The request is sent ahead of any later request to the network process.
+        """
         has_own_namespace = task.spec.container.namespaces.network != "host" and not task.target_task_id
         if task.networks or has_own_namespace:
             detaching = asyncio.get_running_loop().create_task(

@@ -1,4 +1,4 @@
-"""Keeps a container from being started or deleted while a copy has its writable layer open."""
+"""Keeps a container from being started or deleted while a file copy has the container's writable layer open."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from contextlib import contextmanager
 from typing import Final
 
 POLL_S: Final = 0.02
-#: Starts the ID of a container that the runtime creates only to mount the files of another.
+#: The ID prefix of a temporary container, which the runtime creates only to mount another container's files.
 STAND_IN_PREFIX: Final = "files-"
 
 
 class OpenLayers(set[str]):
-    """The keys of the containers whose files are open."""
+    """The set of containers, by `container_key`, whose writable layers are open for a file copy."""
 
     @contextmanager
     def hold(self, key: str) -> Iterator[None]:
-        """Marks a container's files as open during the block."""
+        """Marks a container's writable layer as open for a file copy during the block."""
         self.add(key)
         try:
             yield
@@ -25,6 +25,6 @@ class OpenLayers(set[str]):
             self.discard(key)
 
     async def wait(self, key: str) -> None:
-        """Returns once a container's files are not open."""
+        """Waits until no file copy has a container's writable layer open."""
         while key in self:  # noqa: ASYNC110 -- only while a copy is in progress
             await asyncio.sleep(POLL_S)

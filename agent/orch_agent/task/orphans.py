@@ -1,6 +1,7 @@
-"""Turns the files of a standalone container that the cluster may have forgotten, rather than removed, into a volume.
+"""Saves the files of an orphaned standalone container in a volume, instead of deleting them.
 
-See docs/decisions/0079-containers-own-their-files.md.
+A container is orphaned if a new leader does not know it. The cluster may then have been restored from a backup that
+lacks the container, so the user may never have removed it. See docs/decisions/0079-containers-own-their-files.md.
 """
 
 from __future__ import annotations
@@ -19,7 +20,14 @@ log = loggers.get("task")
 
 
 def move_to_volume(key: str, name: str, parts: Mapping[str, Path], volumes: VolumeStore) -> None:
-    """Moves a container's directories into a new volume, under the given names. An interrupted call can be repeated."""
+    """Moves an orphaned container's directories into a new volume. The call can be repeated after an interruption.
+
+    Args:
+        key: the container's `container_key`.
+        name: the container's name, which becomes part of the volume's name.
+        parts: the directories to move, by the names that they get inside the volume.
+        volumes: the node's volumes.
+    """
     if present := {part: path for part, path in parts.items() if path.exists()}:
         volume = volumes.ensure(f"{ORPHAN_PREFIX}{name[:64]}-{key}")
         for part, path in present.items():
@@ -31,12 +39,13 @@ def move_to_volume(key: str, name: str, parts: Mapping[str, Path], volumes: Volu
 
 
 def check_not_orphaned(key: str, volumes: VolumeStore) -> None:
-    """Keeps a container that another restore has brought back from starting without its files.
+    """Refuses to start a standalone container whose files `move_to_volume` has moved into a volume.
 
-    They are not moved back, because whoever could mount the volume could have changed where they lead.
+    This happens when another restore of the cluster brings the container back. The files are not moved back
+    automatically, because anyone who could mount the volume could have changed where their paths lead.
 
     Raises:
-        TaskFailure: its files are in a volume.
+        TaskFailure: the container's files are in a volume.
     """
     for name in volumes.names(ORPHAN_PREFIX):
         if name.endswith(key):

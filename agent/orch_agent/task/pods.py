@@ -1,8 +1,8 @@
-"""Orders the starts and stops of the tasks that share a network namespace. See docs/decisions/0089-pods.md.
+"""Orders the starts and stops of the tasks in a pod. See docs/decisions/0089-pods.md.
 
-A sidecar starts once its target is up, and the target counts as running once its sidecars do. The target leaves the
-load balancers first, and stops last. When it exits unasked, the supervisor kills its sidecars, with or without an
-agent.
+A sidecar joins the network namespace of another task, its target. The sidecar starts once its target is up, and the
+target counts as running once its sidecars run. The target leaves the load balancers first, and stops last. If the
+target exits unexpectedly, the supervisor kills its sidecars, even while the agent is down.
 """
 
 from __future__ import annotations
@@ -15,12 +15,17 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_support.waiting import wait_until
 
-#: The links of a node by task ID. A sidecar may be assigned before its target, and then keeps that one's link alive.
+#: The pod links of a node's tasks, by task ID. If a sidecar is assigned before its target, the sidecar's reference
+#: keeps the target's link alive.
 PodLinks = WeakValueDictionary[str, "PodLink"]
 
 
 class PodLink:
-    """What a task's target and sidecars know about it. Most tasks have neither."""
+    """The state that one task shares with the other tasks of its pod, to coordinate their starts and stops.
+
+    It links the task to its sidecars and, if the task is a sidecar, to the target whose network namespace it joins.
+    Every task has a link, although most tasks have neither a target nor sidecars.
+    """
 
     def __init__(self) -> None:
         #: Set when the leader changes the task, or its pod changes.
@@ -28,24 +33,27 @@ class PodLink:
         self.target: PodLink | None = None
         #: The sidecars whose containers run, by task ID.
         self.running: dict[str, PodLink] = {}
-        #: The container's main process once it is started and healthy, otherwise 0.
+        #: The PID of the container's main process once the container is started and healthy, otherwise 0.
         self.pid = 0
         self.task = Task()
-        #: The addresses of its host name, unless it is a sidecar.
+        #: The IP addresses to which the task's host name resolves. Not used for a sidecar.
         self.own_addresses: list[str] = []
-        #: Whether its sidecars have been told to stop.
+        #: Whether the task's sidecars have been told to stop.
         self.is_closing = False
-        #: Whether its container is gone.
+        #: Whether the task has ended or its container has exited.
         self.is_over = False
         self._has_started = False
         self.sidecars: set[PodLink] = set()
-        #: The latest task of each sidecar that has yet to run, by service name.
+        #: The sidecars that this task waits for before it counts as running: the latest task of each, by service name.
         self.awaited: dict[str, PodLink] = {}
         self._on_complete: Callable[[], None] | None = None
 
     @staticmethod
     def of(task: Task, status: types.TaskStatus, links: PodLinks, *, has_container: bool) -> PodLink:
-        """Returns the link of a new or adopted task, and introduces it to its target."""
+        """Returns the pod link of a new or adopted task, and registers a sidecar with its target.
+
+        The link is created in `links` if necessary, and is brought up to date with `status` and `has_container`.
+        """
         link = links.setdefault(task.id, PodLink())
         if task.target_task_id:
             link.target = links.setdefault(task.target_task_id, PodLink())
@@ -63,62 +71,74 @@ class PodLink:
 
     @property
     def addresses(self) -> list[str]:
-        """The addresses of every host name in the pod."""
+        """The IP addresses of the pod's main task, to which the host name of every task in the pod resolves."""
         return self.own_addresses if self.target is None else self.target.addresses
 
     @property
     def main_task(self) -> Task:
-        """The task that has the network namespace and the addresses. It is empty until that task is assigned."""
+        """The pod's main task, which owns the network namespace. An empty `Task` until that task is assigned."""
         return self.task if self.target is None else self.target.main_task
 
     @property
     def may_start(self) -> bool:
-        """Whether the task has no target, or one that is up."""
+        """Whether the pod lets this task start: the task is not a sidecar, or its target is up and not stopping."""
         if self.target is None:
             return True
         return bool(self.target.pid) and not self.target.is_closing
 
     @property
     def must_stop(self) -> bool:
-        """Whether its target has ended, or is waiting for it to stop."""
+        """Whether this task is a sidecar that must stop, because its target has ended or is waiting for it to stop."""
         if self.target is None:
             return False
         return self.target.is_over or (self.target.is_closing and self._has_started)
 
     def update(self, task: Task) -> None:
-        """Notes a change by the leader, such as a new desired state or new limits."""
+        """Stores a new version of the task from the leader, and wakes the task's controller."""
         self.task = task
         self.changed.set()
         if task.desired_state == types.TASK_STATE_REMOVE:
             self.release_target()
 
     def started(self) -> None:
-        """Notes that the task's container is being created."""
+        """Notes that the task's container is being created, which makes a sidecar count as running for its target."""
         self._has_started = True
         if self.target is not None:
             self.target.running[self.task.id] = self
 
     def up(self, pid: int, on_complete: Callable[[], None]) -> list[str]:
-        """Lets the sidecars start, and calls `on_complete` once they have run. Returns the names of those awaited."""
+        """Notes that the task's container is up, which lets its sidecars start.
+
+        Args:
+            pid: the container's main process.
+            on_complete: called once all sidecars are running, or at once if there are none to wait for.
+
+        Returns:
+            The service names of the sidecars that are not running yet.
+        """
         self.pid = pid
         self._on_complete = on_complete
         self.notify()
         return sorted(self.awaited)
 
     def release_target(self) -> None:
-        """Notes that the target need not wait for this task to run."""
+        """Tells this sidecar's target to stop waiting for the sidecar to run. Does nothing for other tasks."""
         if self.target is not None and self.target.awaited.get(self.task.service_name) is self:
             del self.target.awaited[self.task.service_name]
             self.target.notify()
 
     def close(self) -> None:
-        """Tells the sidecars to stop."""
+        """Tells this task's sidecars to stop, without waiting for them."""
         self.is_closing = True
         self._on_complete = None
         self.notify()
 
     def ended(self, state: types.TaskState.ValueType = types.TASK_STATE_FAILED) -> None:
-        """Notes that the container is gone. The target of a task that has failed waits for its replacement."""
+        """Notes that the task has ended in `state`, which tells its sidecars to stop and unlinks it from its target.
+
+        If a sidecar fails while its target is waiting for it to run, the target keeps waiting for the sidecar's
+        replacement.
+        """
         self.is_over = True
         self.close()
         self.awaited.clear()
@@ -130,18 +150,24 @@ class PodLink:
             self.release_target()
 
     async def wait_for_turn(self) -> None:
-        """Keeps a sidecar serving while its stopping target drains the pod's connections."""
+        """Delays a sidecar's stop while its target, which is also stopping, drains the pod's connections.
+
+        Returns at once if the task is not a sidecar, or if its target is not stopping.
+        """
         target = self.target
         if target is not None and target.task.desired_state > types.TASK_STATE_RUNNING:
             await wait_until(lambda: target.is_closing or self.is_over, self.changed)
 
     async def stop_sidecars(self) -> None:
-        """Returns once the sidecars have stopped, each within its own grace period."""
+        """Tells this task's sidecars to stop, and waits until they have stopped, each within its own grace period."""
         self.close()
         await wait_until(lambda: not self.running or self.is_over, self.changed)
 
     def notify(self) -> None:
-        """Wakes whoever waits for this task, and completes its start if no sidecar is awaited."""
+        """Wakes the controllers of this task and its sidecars after a change in the pod.
+
+        If no sidecar is awaited any more, it also calls the `on_complete` callback that was passed to `up`.
+        """
         for link in (self, *self.sidecars):
             link.changed.set()
         on_complete = self._on_complete

@@ -1,4 +1,4 @@
-"""What this node and the cluster allow a task."""
+"""Checks a task's privileges against the rules of this node and of the task's team, and finds its quota group."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from orch_proto.objects_pb2 import Task
 
 @dataclass(frozen=True, slots=True)
 class TaskPolicy:
-    """Combines the daemon's options with the leader's latest rules for teams."""
+    """Decides what a task may do on this node, from orchd's options and the leader's latest rules for teams."""
 
     node: Callable[[], NodeFacts]
-    #: Holds the leader's rules.
+    #: The node's task records, whose `policy` has the leader's latest rules.
     records: TaskRecords
     #: The privileges that this node refuses.
     denied: Collection[str]
@@ -28,10 +28,17 @@ class TaskPolicy:
     is_userns_default: bool
 
     def check(self, task: Task) -> dict[int, BindSource]:
-        """Returns the checked sources of a task's bind mounts. Raises `TaskFailure` if the task is refused."""
+        """Checks that this node and the task's team allow the privileges and bind mounts that a task asks for.
+
+        Returns:
+            The checked sources of the bind mounts, by position among the task's mounts.
+
+        Raises:
+            TaskFailure: the task is refused.
+        """
         policy = NodePolicy(self.denied, self.records.policy.teams, self.daemon_dirs)
         return check_policy(task, policy, self.node())
 
     def quota_group(self, task: Task) -> str:
-        """Returns the runtime's group for a task, or "" if its team has no quota."""
+        """Returns the name of the cgroup that enforces the quota of a task's team, or "" if the team has no quota."""
         return group_of(self.records.policy.teams, task.team)

@@ -1,4 +1,7 @@
-"""Makes one HTTP or TCP health check. Every role can read its output, so that never quotes what the task sent."""
+"""Runs one HTTP or TCP health probe against a task's port.
+
+Users of every role can read a probe's output, so the output never quotes the task's response.
+"""
 
 from __future__ import annotations
 
@@ -12,27 +15,32 @@ from typing import Final
 from orch_agent.task.connections import describe_failure
 from orch_runtime.errors import SHORTAGES
 
-#: Connects to a port of one task. Raises OSError.
+#: A function that connects to a given port of one task, and raises OSError on failure.
 Connector = Callable[[int], Awaitable[socket.socket]]
-#: These bound the work for a server that floods or drips.
+#: The number and size of the reads, which limit the work for a server that floods or trickles its response.
 _MAX_READS: Final = 32
 _READ_BYTES: Final = 4096
-#: After this many reads, a pause follows each short one, so that small pieces of a body do not use up the reads.
+#: After this many reads, each short read is followed by a pause, so that a body in small pieces does not use up all the
+#: reads.
 _PROMPT_READS: Final = 12
 _PAUSE_S: Final = 0.02
-#: How long the rest of a response may take. Many servers log an error if the client leaves before its end.
+#: How long to wait for the rest of a response after its status line. Many servers log an error if the client
+#: disconnects before the end.
 _BODY_WAIT_S: Final = 0.5
-#: A stall of the agent uses up one of this many parts of a timeout.
+#: The number of steps in which a probe's timeout counts down. A stall of the agent uses up only one step.
 _TIMEOUT_STEPS: Final = 10
 #: The final status line, after any interim responses (RFC 9112, section 4).
 _STATUS: Final = re.compile(rb"(?:HTTP/1\.1 1\d\d[^\r\n]*\r\n(?:[^\r\n]+\r\n)*\r\n)*HTTP/1\.[01] ([2-9]\d\d)\s")
 
 
 async def probe_port(connect: Connector, port: int, path: str, timeout_s: float) -> tuple[bool, str]:
-    """Returns whether a check passed, and one line about it. Without a `path`, it only connects.
+    """Runs one HTTP health probe of `path` on a task's port, or only a TCP connect if `path` is empty.
+
+    Returns:
+        Whether the probe passed, and a line that describes the result. An HTTP status from 200 to 399 passes.
 
     Raises:
-        OSError: the node lacks the resources for the check.
+        OSError: the node lacks the resources for the probe.
     """
     if not port:
         return False, f"the port is unknown, because the image was not available at the deploy: write PORT{path}"
@@ -71,7 +79,11 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
 
 @asynccontextmanager
 async def _timeout_without_stalls(timeout_s: float) -> AsyncIterator[asyncio.Timeout]:
-    """Like `asyncio.timeout`, but counts down in steps, so that a task is not blamed while the agent stands still."""
+    """A variant of `asyncio.timeout` that mostly ignores the time during which the agent's event loop is stalled.
+
+    The timeout counts down in steps, and a stall uses up only one step. So a task does not fail its health check
+    because the agent was slow.
+    """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 

@@ -51,18 +51,21 @@ log = loggers.get("task")
 
 @dataclass(frozen=True, slots=True)
 class PreparedTask:
-    """A task that is ready to start. Durations are in seconds."""
+    """The result of preparing a task: what is needed to start, monitor and stop its container.
+
+    Durations are in seconds.
+    """
 
     image_id: str
     request: ContainerRequest
     health: HealthPlan | None
     stop_signal: int
     stop_grace_s: float
-    #: The names of its volumes, by path.
+    #: The names of the task's volumes, by their paths in the container.
     volumes: Mapping[str, str] = field(default_factory=dict)
-    #: Those of them that are in the node's pool.
+    #: The names of the task's volumes that are subvolumes in the node's btrfs pool.
     subvolumes: Sequence[str] = ()
-    #: The hooks of its devices that run on the node, by name.
+    #: The hooks of the task's CDI devices that the agent runs on the node, by stage, such as "poststart".
     node_hooks: Mapping[str, list[Any]] = field(default_factory=dict)
 
 
@@ -84,9 +87,9 @@ class TaskPreparer:
 
     Args:
         node: returns the node's values for templates.
-        assigned: returns the current assignments.
-        images, networks, storage, mounter: provide those parts of each task.
-        policy: says what a task may do.
+        assigned: returns the node's current assignments.
+        images, networks, storage, mounter: provide each task's image, networks, storage and mounts.
+        policy: decides what a task may do.
         records: provides each task's directory.
         sockets: provides the Docker API to tasks.
         cdi: describes the node's devices.
@@ -122,13 +125,14 @@ class TaskPreparer:
         self._apparmor = AppArmor()
 
     def dependencies(self, task: objects.Task) -> TaskDependencies:
-        """Returns a task's dependencies from the current assignments."""
+        """Returns the networks, secrets and configs that a task uses, from the node's current assignments."""
         return select_dependencies(task, self._assigned())
 
     async def prepare(self, task: Task, dependencies: TaskDependencies, *, files_only: bool = False) -> PreparedTask:
-        """Prepares a task. Idempotent for the same dependencies.
+        """Sets up a task's image, mounts, files and network, and returns what is needed to start its container.
 
-        With `files_only`, it gets no network, and the caller must ensure that no run has the writable layer mounted.
+        The call is idempotent for the same dependencies. With `files_only`, the task gets no network and its
+        container's files are not locked, so the caller must ensure that no other task has the writable layer mounted.
 
         Raises:
             TaskFailure: something that the task needs is missing or not valid.
@@ -156,18 +160,21 @@ class TaskPreparer:
         return prepared
 
     async def adopt(self, task: objects.Task) -> PreparedTask:
-        """Rebuilds the settings needed to monitor and stop a container that is already running."""
+        """Rebuilds the settings needed to monitor and stop a container that kept running across an agent restart."""
         await self._storage.containers.acquire(container_key(task), task.id)
         try:
             self._sockets.open(task)
-        except TaskFailure as error:  # no reason to stop the container
+        except TaskFailure as error:  # A missing Docker API socket is no reason to stop a running container.
             log.warning("task.no_docker_api", task=task.id, why=str(error))
         image = await asyncio.to_thread(self._images.resolve, task)
         no_files = _Files(image, OverlayRootfs(lower=(), upper="", work=""), mounts=(), is_adopted=True)
         return self._assemble(task, no_files, netns_path=None)
 
     async def release(self, task: objects.Task) -> None:
-        """Removes the task's secret files and mounts. Its log and record stay, as do a standalone container's files."""
+        """Releases what `prepare` set up for a task that has ended, such as its secret files and mounts.
+
+        The task's log and record stay, as do the files of a standalone container.
+        """
         try:
             self._sockets.close(task.id)
             await run_for_stack(task, self._release_files, task)
@@ -178,7 +185,7 @@ class TaskPreparer:
     # ---- in a thread -------------------------------------------------------------------------------
 
     def layers(self, task: objects.Task) -> tuple[Path, tuple[str, ...], str]:
-        """Returns a prepared task's writable layer, its image's layers, topmost first, and its image's ID."""
+        """Returns a prepared task's writable layer directory, its image's layers (topmost first) and its image's ID."""
         upper = self._storage.writable_layer(task)
         image = self._images.resolve(task)
         return upper, self._images.store.lower_dirs(image), image.id
@@ -241,7 +248,8 @@ class TaskPreparer:
             )
         config = container_config(task, image, arguments, prepared_files.mounts, self.node())
         if not prepared_files.is_adopted:
-            config.env += prepared_files.secret_env  # The last entry of a name wins.
+            # Append the secrets last, because the last entry for a variable wins.
+            config.env += prepared_files.secret_env
             apply_privileges(config, task)
             if prepared_files.id_shift:
                 userns.add_namespace(config, prepared_files.id_shift)

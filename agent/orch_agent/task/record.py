@@ -32,7 +32,7 @@ _ACKNOWLEDGED_FILE = "told"
 
 @dataclass(frozen=True, slots=True)
 class TaskRecord:
-    """A saved task. The status is None if none has been written yet."""
+    """A task's state as the agent saved it on this node. `status` is None if no status has been written yet."""
 
     task: objects.Task
     status: types.TaskStatus | None
@@ -48,8 +48,8 @@ class TaskRecords:
         self._root = root
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._policy_file = root.with_name(f"{root.name}-policy.pb")
-        #: The most recent policy rules from the leader. They are saved so that they still apply after an offline
-        #: restart.
+        #: The leader's most recent rules for teams. They are saved, so that they still apply if the agent restarts
+        #: while no leader is reachable.
         self.policy = AssignedPolicy()
         try:
             self.policy = AssignedPolicy.FromString(self._policy_file.read_bytes())
@@ -59,7 +59,7 @@ class TaskRecords:
             report_damage(self._policy_file, "teams have no privileges until a leader sends their permissions")
 
     def set_policy(self, policy: AssignedPolicy) -> None:
-        """Applies and stores new policy rules."""
+        """Replaces `policy` with the leader's new rules for teams, and saves them. A failure to save is only logged."""
         data = policy.SerializeToString()
         self.policy = AssignedPolicy.FromString(data)  # Copy the rules, so that the assignment set can be freed.
         try:
@@ -84,9 +84,9 @@ class TaskRecords:
         _replace(self.directory(task_id) / _STATUS_FILE, status.SerializeToString())
 
     def try_write_status(self, task_id: str, status: types.TaskStatus) -> bool:
-        """Saves a status and returns False instead of raising if the write fails.
+        """Saves a task's status, and returns False instead of raising if the write fails.
 
-        Does nothing if the task's record is gone.
+        Does nothing, and returns True, if the task's record is gone.
         """
         if not self.directory(task_id).exists():
             return True
@@ -103,7 +103,7 @@ class TaskRecords:
             (self.directory(task_id) / _ACKNOWLEDGED_FILE).touch()
 
     def commit_pause(self, task_id: str) -> Path:
-        """Returns the path of a file that exists while a task is paused only for a commit."""
+        """Returns the path of a marker file that exists while a task is paused only to commit it to an image."""
         return self.directory(task_id) / "paused-for-commit"
 
     def drop_dependencies(self, task_id: str) -> None:
@@ -126,7 +126,8 @@ class TaskRecords:
                 log.warning("record.unreadable", task=directory.name, why=str(error))
                 files.remove_task_files(directory)
                 continue
-            if task.id != directory.name or not task.desired_state:  # an empty or truncated message may still parse
+            # An empty or truncated protobuf message may still parse.
+            if task.id != directory.name or not task.desired_state:
                 log.warning("record.unreadable", task=directory.name, why=f"{_TASK_FILE} is incomplete")
                 files.remove_task_files(directory)
                 continue
@@ -143,14 +144,14 @@ class TaskRecords:
 
 def _read_dependencies(path: Path) -> TaskDependencies:
     if not path.exists():
-        return TaskDependencies()  # a finished task has dropped them
+        return TaskDependencies()  # The dependencies of a finished task have been deleted.
     return task_dependencies.from_bytes(path.read_bytes())
 
 
 def _read_status(path: Path) -> types.TaskStatus | None:
-    """Returns the stored status, or None.
+    """Reads a task's saved status, or returns None if there is none.
 
-    If it is damaged, the task is treated as started so that it never runs twice.
+    If the file is damaged, the status is RUNNING, so that the task counts as started and never runs twice.
     """
     if not path.exists():
         return None

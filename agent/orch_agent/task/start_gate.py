@@ -10,7 +10,7 @@ from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
 
 
 class StartGate:
-    """Synchronises a task's controller with clients that connect before the container exists."""
+    """Delays a container's start until the clients that were waiting for its creation have attached to it."""
 
     def __init__(self) -> None:
         self._opened = asyncio.Event()
@@ -18,9 +18,9 @@ class StartGate:
 
     @asynccontextmanager
     async def delay_start(self) -> AsyncIterator[asyncio.Event]:
-        """Delays the start until the block exits.
+        """Keeps the container from starting until the block exits, so that a client can attach first.
 
-        The event is set once the container is created or the start is abandoned.
+        Yields an event that is set once the container has been created or its start has been abandoned.
         """
         done = asyncio.get_running_loop().create_future()
         self._clients.add(done)
@@ -31,11 +31,14 @@ class StartGate:
             done.set_result(None)
 
     def open(self) -> None:
-        """Lets the clients proceed."""
+        """Wakes the clients that wait to attach, because the container now exists or will never be created."""
         self._opened.set()
 
     async def start(self, runtime: Runtime, task_id: str, request: ContainerRequest) -> ContainerView:
-        """Creates and starts a container. Clients that are waiting attach in between. Raises as `Runtime.run`."""
+        """Creates and starts a container, and lets any waiting clients attach between those two steps.
+
+        Raises the same errors as `Runtime.run`.
+        """
         if not self._clients:
             return await runtime.run(task_id, request)
         await runtime.run(task_id, request, start=False)

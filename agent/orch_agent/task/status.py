@@ -26,7 +26,7 @@ OOM_NOTICE = "out of memory: a process of the container was killed"
 
 
 def exit_failure(exit_status: ContainerExit) -> TaskFailure | None:
-    """Returns the failure for a container that exited on its own, or None if it succeeded.
+    """Returns the task failure for a container that exited without being told to, or None if it succeeded.
 
     The exit code decides, as in Swarm. An OOM kill that the main process survived is not a failure.
     """
@@ -47,10 +47,10 @@ def exit_failure(exit_status: ContainerExit) -> TaskFailure | None:
 
 
 class StatusTracker:
-    """The observed status of one task.
+    """Keeps the observed status of one task up to date, and reports it to the leader.
 
     Args:
-        task: the task as assigned.
+        task: the task as the leader assigned it.
         send: queues a status for the leader, given the task's ID.
         record: the task's saved record after an agent restart.
         existing: the task's existing container after an agent restart.
@@ -67,7 +67,8 @@ class StatusTracker:
         self._task_id = task.id
         self._send = send
         self._log = log.bind(task=task.id, service=task.service_name, slot=task.slot)
-        #: Replaced by a copy after each change, because a protobuf message never frees what is overwritten in it.
+        #: The current status. It is replaced by a copy after each change, because a protobuf message never frees the
+        #: memory of overwritten values.
         self.status = types.TaskStatus(state=types.TASK_STATE_ASSIGNED, image_id=task.status.image_id)
         if record is not None and record.status is not None:
             self.status.CopyFrom(record.status)
@@ -77,7 +78,8 @@ class StatusTracker:
             self.status.container.started_at_unix_ms = existing.started_at_unix_ms
         self.paused = existing is not None and existing.paused
         self.status.paused = self.paused and self.status.state == types.TASK_STATE_RUNNING
-        #: The number of snapshots that have the container frozen, since when, and the sum of the earlier times.
+        #: The number of snapshots or expired leases that count as freezing the container now, the time at which that
+        #: number last changed, and the total frozen time before then.
         self._freezes = 0
         self._frozen_since_s = 0.0
         self._earlier_frozen_s = 0.0
@@ -89,7 +91,7 @@ class StatusTracker:
         self.warnings = existing.warnings if existing is not None else ()
 
     def advance(self, state: types.TaskState.ValueType, message: str, notice: str = "") -> None:
-        """Moves the task to a later state and reports it."""
+        """Moves the task to a later observed state, sets its status message, and reports the status to the leader."""
         assert state > self.status.state, "the observed state only moves forward"
         self.status.state = state
         self.status.paused = False
@@ -102,23 +104,30 @@ class StatusTracker:
         self.report()
 
     def report(self) -> None:
-        """Sends a copy of the current status."""
+        """Queues a copy of the task's current status for the leader."""
         self.status = copy.deepcopy(self.status)
         self._send(self._task_id, copy.deepcopy(self.status))
 
     def set_message(self, summary: str, notice: str = "", *, is_warning: bool = False) -> None:
-        """Sets the status message. Task lists show the notice, and the summary too if it is a warning."""
+        """Sets the task's status message to a summary and an optional notice, without reporting it.
+
+        Task lists show only the notice, unless `is_warning` is set, in which case they show the summary too.
+        """
         self._summary = summary
         self._summary_is_warning = is_warning
         self.status.message = f"{summary}; {notice}" if notice else summary
         self.status.notice = self.status.message if is_warning else notice
 
     def notice(self) -> str:
-        """Returns the warnings about settings that this node could not apply."""
+        """Returns the task's current warnings as one line, or "" if there are none.
+
+        They are about an expired volume lease, settings that this node could not apply, and ports that are not
+        published.
+        """
         return "; ".join(filter(None, (self._fence_notice, *self.warnings, self._port_problem)))
 
     def record_start(self, started: ContainerView) -> None:
-        """Records the container that has just started, without reporting it."""
+        """Stores the PID and start time of the task's newly started container in the status, without reporting it."""
         self.warnings = started.warnings
         started_ms = started.started_at_unix_ms or now_unix_ms()
         self.status.container.CopyFrom(
@@ -126,7 +135,10 @@ class StatusTracker:
         )
 
     def record_pause(self, *, paused: bool) -> None:
-        """Records a pause or resume. A paused container skips health checks and is resumed before it is stopped."""
+        """Records that the container was paused or resumed, and reports that if the task is running.
+
+        A paused container skips health checks, and is resumed before it is stopped.
+        """
         self.paused = paused
         if self.status.state == types.TASK_STATE_RUNNING:
             self.status.paused = paused
@@ -137,7 +149,10 @@ class StatusTracker:
             self.report()
 
     def record_oom(self) -> None:
-        """Records an OOM kill in the container. If it hit the main process, an exit event follows."""
+        """Counts an OOM kill in the container, and reports a warning if the task is running.
+
+        If the kill hit the main process, an exit event follows.
+        """
         self._oom_count += 1
         if self.status.state == types.TASK_STATE_RUNNING:
             self.status.oom_kills = self._oom_count
@@ -147,7 +162,10 @@ class StatusTracker:
             self.report()
 
     def record_port_problem(self, reason: str) -> None:
-        """Records why a port of the service is not published. It appears in the status once the task is running."""
+        """Records why one of the service's ports is not published on this node, or "" to clear the problem.
+
+        The reason appears in the task's status once the task is running.
+        """
         if reason == self._port_problem:
             return
         self._port_problem = reason
@@ -156,7 +174,11 @@ class StatusTracker:
             self.report()
 
     def record_fence(self, volume: str) -> None:
-        """Records the volume whose lease has ended, if any. Health checks treat that time like a freeze."""
+        """Records that the task's traffic is blocked because the lease of `volume` has expired. "" clears that.
+
+        The status shows a notice meanwhile. Health checks that fail during that time do not count, as during a freeze
+        for a snapshot.
+        """
         notice = f"cannot answer: the lease of volume {volume} has ended, and only a leader renews it" if volume else ""
         if notice == self._fence_notice:
             return
@@ -186,7 +208,11 @@ class StatusTracker:
         self.status.container.finished_at_unix_ms = exit_status.finished_at_unix_ms or now_unix_ms()
 
     def record_loss(self, known: types.ContainerStatus) -> None:
-        """Ends the run of a lost container without reporting it. After a reboot, only the leader knows of its start."""
+        """Records the finish time of a container that the node has lost, without reporting it.
+
+        `known` is the container's status as the leader has it. It is used after a reboot, when only the leader knows
+        that the container had started.
+        """
         if known.container_id and not self.status.container.container_id:
             self.status.container.CopyFrom(known)
         if self.status.container.container_id:
@@ -194,7 +220,10 @@ class StatusTracker:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Counts the block as time during which a snapshot has frozen the container. The leader is not told."""
+        """Counts the duration of the block as time during which the container is frozen for a snapshot.
+
+        Health checks disregard that time. The leader is not told.
+        """
         self._count_freezes(1)
         try:
             yield
@@ -207,7 +236,7 @@ class StatusTracker:
         self._freezes += change
 
     def frozen_s(self) -> float:
-        """Returns how long snapshots have frozen the container so far."""
+        """Returns the total seconds for which the container has been frozen for snapshots, or fenced, so far."""
         current_s = time.monotonic() - self._frozen_since_s if self._freezes else 0.0
         return self._earlier_frozen_s + current_s
 

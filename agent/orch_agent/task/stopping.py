@@ -47,7 +47,7 @@ async def terminate(
 
 
 async def _run_pre_stop_hooks(runtime: Runtime, task: objects.Task, timeout_s: float) -> None:
-    """Runs the service's pre_stop hooks."""
+    """Runs a task's pre_stop hooks in its container. A failure is only logged."""
     try:
         await run_hooks(runtime, task.id, "pre_stop", task.spec.container.pre_stop, timeout_s)
     except TaskFailure:
@@ -63,7 +63,7 @@ async def thaw(runtime: Runtime, task_id: str) -> None:
 
 
 async def send_signal(runtime: Runtime, task_id: str, number: int) -> None:
-    """Sends a signal to the container's main process."""
+    """Sends a signal to the main process of a task's container. Errors are not raised."""
     try:
         await runtime.kill(task_id, number)
     except LinkRefused:

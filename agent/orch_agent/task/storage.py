@@ -1,7 +1,7 @@
 """Decides how long the writable layers and anonymous volumes of tasks stay on this node.
 
-A service's task loses its layer and anonymous volumes when it ends. Its log stays; see `orch_agent.logs`.
-A standalone container keeps them all between its runs; see `kept_containers`.
+A service's task loses its layer and anonymous volumes when it ends, but its log stays; see `orch_agent.logs`. A
+standalone container keeps all three between its runs; see `kept_containers`.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from orch_support.cancellation import TaskGroup
 
 
 class TaskStorage:
-    """Finds and removes what tasks keep on disk.
+    """Locates and removes the data that tasks keep on the node's disk: writable layers, anonymous volumes and logs.
 
     Args:
-        node: returns this node.
-        assigned: returns the current assignments.
+        node: returns the facts about this node, such as its ID.
+        assigned: returns the node's current assignments.
         snapshots, volumes, containers, mount_points, logs: the node's stores.
-        mounting_tasks: returns the tasks and containers that use a volume.
+        mounting_tasks: returns the tasks and containers that mount a volume.
     """
 
     def __init__(
@@ -68,7 +68,11 @@ class TaskStorage:
         return self._mount_points.layer_point(container_key(task)) / upper.name
 
     async def keep(self, task: objects.Task, image: ImageInfo) -> None:
-        """Records a standalone container, so that its files outlive this run. Raises `TaskFailure`."""
+        """Saves the record that makes the node keep a standalone container's files after the current run ends.
+
+        Raises:
+            TaskFailure: the container was orphaned earlier, and its files have been moved to a volume.
+        """
         key = container_key(task)
         if key not in self.containers.records:
             await asyncio.to_thread(check_not_orphaned, key, self.volumes)
@@ -79,14 +83,20 @@ class TaskStorage:
         await self.containers.save(key, kept)
 
     def release(self, task: objects.Task) -> None:
-        """Removes the writable layer and the anonymous volumes of a service's finished task. Blocks."""
+        """Removes the writable layer and anonymous volumes of a service's finished task. This call blocks.
+
+        Does nothing for a standalone container, which keeps its files between runs.
+        """
         if not is_standalone(task):
             self.snapshots.remove(task.id)
-            # A container may have them through --volumes-from.
+            # Keep the volumes that a standalone container has taken over with --volumes-from.
             self._remove_anonymous_volumes(task.id, lambda volume: list(self.containers.mounting_containers(volume)))
 
     def retain_containers(self, local: Iterable[objects.Task], group: TaskGroup) -> None:
-        """Starts removing the standalone containers that have neither an assigned task nor one among `local`."""
+        """Starts removing the files of standalone containers that no longer have a task on this node.
+
+        A container is kept if the leader has assigned a task of it, or if one of its tasks is among `local`.
+        """
         if self.containers.records:
             keys = set(map(container_key, self._assigned().tasks.values()))
             assigned_in = self._assigned_in()
@@ -98,16 +108,20 @@ class TaskStorage:
         return f"{self._node().id}/{self._assigned().leadership_id}"
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
-        """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""
+        """Releases the mounts that were left behind, before an agent restart, for tasks that no longer exist.
+
+        `live` has the IDs of the existing tasks, and may grow while this runs.
+        """
         await self._mount_points.release(lambda task_id: task_id not in live)
 
     def sweep(self, live: Collection[str]) -> None:
-        """Removes the root file systems of tasks that are not alive. Those of standalone containers stay."""
+        """Removes the root file systems of all tasks whose IDs are not in `live`, except for standalone containers."""
         self.snapshots.sweep({*live, *self.containers.records})
 
     def _delete_container(self, assigned_in: str, removed: Collection[str], key: str, container: KeptContainer) -> None:
         if container.assigned_in != assigned_in and key not in removed:
-            # This leader knows nothing of the container, so it may come from a backup that lacks it.
+            # This leader knows nothing of the container, so the cluster may have been restored from a backup that lacks
+            # it. Save the container's files in a volume instead of deleting them.
             parts = {"layer": self.snapshots.upper(key).parent, "log": self.logs.path(key).parent}
             move_to_volume(key, container.name, parts, self.volumes)
             self.logs.remove(key)

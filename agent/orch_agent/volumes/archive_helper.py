@@ -1,6 +1,7 @@
-"""A helper process that packs or unpacks a volume. It can reach only the volume's directory.
+"""A helper process that packs a volume into a tar archive, or unpacks an archive into a volume.
 
-With `exact`, which is for a move, the last `Report` of either has the fingerprint.
+The process can reach only the volume's directory. If the request has `exact` set, as for a move between nodes, the last
+`Report` contains a fingerprint of the data, with which the copy is verified.
 """
 
 from __future__ import annotations
@@ -29,14 +30,17 @@ _Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Pack(Message, frozen=True):
-    """The request to report the size, wait for `Proceed`, write the archive to standard output and report warnings."""
+    """Asks the helper to write a volume's directory to standard output as a tar archive.
+
+    The helper reports the volume's size, waits for `Proceed`, writes the archive, and then reports any warnings.
+    """
 
     directory: str
     exact: bool
 
 
 class Unpack(Message, frozen=True):
-    """The request to unpack the archive on standard input, and to report once the data is on disk."""
+    """Asks the helper to unpack the tar archive on standard input, and to report once the data is on disk."""
 
     directory: str
     exact: bool
@@ -44,18 +48,18 @@ class Unpack(Message, frozen=True):
 
 
 class Proceed(Message, frozen=True):
-    """Tells the helper that the caller is ready for the archive."""
+    """Tells the helper that the agent is ready to read the archive."""
 
 
 class Progress(Message, frozen=True):
-    """The fields of an `ImageTransfer` that the helper knows."""
+    """A progress message from the helper, which the agent forwards to the caller as an `ImageTransfer`."""
 
     phase: _Phase
     done_bytes: _Size
 
 
 class Report(Message, frozen=True):
-    """The fields of a `VolumeReport` that the helper knows."""
+    """A result from the helper, with the data's size, warnings or fingerprint, for the agent's `VolumeReport`."""
 
     size_bytes: _Size = 0
     warnings: tuple[str, ...] = ()
@@ -63,7 +67,7 @@ class Report(Message, frozen=True):
 
 
 class _Meter:
-    """Counts bytes, and reports the count at intervals."""
+    """Counts the bytes that the helper has processed, and sends the agent a `Progress` message at intervals."""
 
     def __init__(self, agent: AgentChannel, phase: _Phase) -> None:
         self._agent = agent
@@ -84,7 +88,8 @@ def _pack(request: Pack, agent: AgentChannel) -> Report:
     if agent.receive(Proceed) is None:
         raise VolumeError("the transfer was interrupted")
     if request.exact:
-        files.sync_tree(Path(request.directory))  # until the switch, this copy has to survive a power loss
+        # Until a move switches to the new copy, this copy has to survive a power loss.
+        files.sync_tree(Path(request.directory))
     copied = _Meter(agent, "PHASE_COPYING")
     with open(1, "wb", buffering=defaults.RELAY_CHUNK_BYTES) as output:
         warnings = reading.pack(request.directory, output.write, exact=request.exact, on_data=copied.add)

@@ -20,7 +20,7 @@ class InvalidVolumeName(VolumeError):
 
 
 class NoSpace(VolumeError):
-    """Raised when the data would not leave the node its reserve of disk space."""
+    """Raised when writing a volume's data would leave less free disk space than the node must keep in reserve."""
 
 
 class PauseTooLong(VolumeError):

@@ -1,4 +1,7 @@
-"""What the leader's long calls, volume transfers and backups, have in common: their input, progress and last output."""
+"""Shared code for serving the leader's long-running calls to a node, such as volume transfers and backups.
+
+It reads the caller's input frames, sends progress, and ends the call with a result or an error.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ _T = TypeVar("_T")
 
 
 class CallerFrames:
-    """The caller's frames. One task reads them until the end, because cancelling a read would drop the node's reply."""
+    """Reads the frames that the caller of a streaming call sends, and hands them to the call's handler one by one.
+
+    A single background task reads until the stream ends, because cancelling a gRPC read would drop the node's reply.
+    """
 
     def __init__(self, client: ClientStream) -> None:
         self._frames: asyncio.Queue[calls.RelayInput] = asyncio.Queue(1)
@@ -36,14 +42,18 @@ class CallerFrames:
             await self._frames.put(calls.RelayInput(cancel=True))
 
     async def next(self, *kinds: str) -> calls.RelayInput:
-        """Returns the next frame, or raises RelayFailed if it is not of one of the kinds."""
+        """Returns the caller's next frame, which must be one of the given kinds, such as "data" or "proceed".
+
+        Raises:
+            RelayFailed: the frame is of another kind, or the caller has hung up.
+        """
         frame = await self._frames.get()
         if frame.WhichOneof("input") not in kinds:
             raise RelayFailed("CANCELLED", "the transfer was interrupted")
         return frame
 
     def discard(self) -> None:
-        """Drops all further frames."""
+        """Drops the queued frame and all frames that the caller sends from now on."""
         self._is_wanted = False
         with suppress(asyncio.QueueEmpty):
             self._frames.get_nowait()
@@ -51,7 +61,11 @@ class CallerFrames:
 
 @asynccontextmanager
 async def answering(client: ClientStream, result: calls.RelayResult) -> AsyncIterator[CallerFrames]:
-    """Yields the caller's frames, and ends the call with `result` or with the block's error."""
+    """Wraps the handler of a streaming call: yields the caller's frames, and sends the call's last message.
+
+    That message is `result` if the block succeeds. If the block raises a volume, image, relay or OS error, the error is
+    sent to the caller instead of being raised.
+    """
     frames = CallerFrames(client)
     try:
         try:
@@ -72,7 +86,7 @@ async def answering(client: ClientStream, result: calls.RelayResult) -> AsyncIte
 async def run_with_progress(
     work: Coroutine[Any, Any, _T], progress: calls.ImageTransfer, client: ClientStream, frames: CallerFrames
 ) -> _T:
-    """Returns the result of `work`, and meanwhile sends the `progress` that it updates.
+    """Runs `work` and returns its result, meanwhile sending the caller the `progress` that `work` keeps updating.
 
     Raises:
         RelayFailed: the caller has hung up, and the work has been cancelled.

@@ -18,8 +18,8 @@ from orch_kernel.user_namespace import in_user_namespace
 from orch_support.helper_protocol import AgentChannel, Done, HelperError, Message, serve
 from orch_support.state_files import sync_directory
 
-#: The mount(2) flags, with the options that set and clear them. "bind", "move" and "remount" are deliberately omitted.
-#: They make the kernel ignore the file system type, which would bypass the check of privileges.
+#: The mount(2) flags, each with the options that set and clear it. "bind", "move" and "remount" are deliberately
+#: omitted, because they make the kernel ignore the file system type, which would bypass the check of privileges.
 _FLAGS: Final = (
     (mounts.MS_RDONLY, "ro", "rw"),
     (mounts.MS_NOSUID, "nosuid", "suid"),
@@ -44,7 +44,7 @@ _HINTS: Final = {
 
 
 class Mount(Message, frozen=True):
-    """Mounts a device or a file server's share."""
+    """The helper operation that mounts a device or a file server's share, with the file system type `kind`."""
 
     kind: str
     device: str
@@ -52,13 +52,16 @@ class Mount(Message, frozen=True):
 
 
 class MountImage(Message, frozen=True):
-    """Mounts the layers of an image read-only. The topmost comes first."""
+    """The helper operation that mounts the layers of an image, listed topmost first, as a read-only overlay."""
 
     layers: Sequence[str]
 
 
 class MountLayer(Message, frozen=True):
-    """Mounts the file that holds a writable layer, and creates it if necessary."""
+    """The helper operation that mounts the fixed-size ext4 image file in which a writable layer is stored.
+
+    The file is created if necessary.
+    """
 
     backing_file: str
     size_bytes: int
@@ -66,7 +69,10 @@ class MountLayer(Message, frozen=True):
 
 
 class Populate(Message, frozen=True):
-    """Fills an empty volume from `path` in an image, at the expense of `cgroups`."""
+    """The helper operation that fills an empty mounted volume with the files at `path` in an image's layers.
+
+    The memory that the copy uses is charged to `cgroups`.
+    """
 
     layers: Sequence[str]
     path: str
@@ -74,20 +80,20 @@ class Populate(Message, frozen=True):
 
 
 class CheckSubpath(Message, frozen=True):
-    """Checks that a path exists below the mount point."""
+    """The helper operation that checks whether a path exists below the mount point."""
 
     subpath: str
 
 
 class Unmount(Message, frozen=True):
-    """Detaches the topmost mount."""
+    """The helper operation that unmounts the topmost file system at the mount point."""
 
 
 Operation = Mount | MountImage | MountLayer | Populate | CheckSubpath | Unmount
 
 
 class MountRequest(Message, frozen=True):
-    """The request for one operation on a mount point."""
+    """The agent's request to the mount helper to run one operation on the mount point `point`."""
 
     point: str
     operation: Operation
@@ -95,10 +101,12 @@ class MountRequest(Message, frozen=True):
 
 
 def kernel_arguments(kind: str, device: str, options: Sequence[str]) -> tuple[int, str]:
-    """Returns the flags and data for mount(2). Resolves the name of a file server, which the kernel cannot do.
+    """Converts a volume's mount options to the flags and the data string for mount(2).
+
+    For NFS and CIFS, it also resolves the file server's name to an address, which the kernel cannot do.
 
     Raises:
-        OSError: the name does not resolve.
+        OSError: the server's name does not resolve.
     """
     flags = mounts.MS_NODEV
     data = []
@@ -190,7 +198,8 @@ def _check_subpath(point: str, subpath: str) -> None:
 
 
 def _work(request: MountRequest, _agent: AgentChannel) -> Done:
-    signal.alarm(int(request.timeout_s) + 2)  # in case the agent dies before it can kill this process
+    # End this process after the timeout, in case the agent dies before it can kill the process.
+    signal.alarm(int(request.timeout_s) + 2)
     point = request.point
     try:
         match request.operation:

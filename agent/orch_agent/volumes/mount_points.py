@@ -1,8 +1,9 @@
 """Mounts file systems for tasks on first use, and unmounts them when the last task releases them.
 
-Each has a directory ``KEY`` with the mount point ``KEY/data`` and one file ``KEY/users/TASK`` per task that mounts it,
-so the state survives a restart of the agent. They live outside the volume store and are never removed recursively, so
-nothing here can delete remote data. Only `mount_helper` processes access a mounted file system.
+Each file system has a directory ``KEY`` with the mount point ``KEY/data``, and one file ``KEY/users/TASK`` for each
+task that mounts it. So the reference counts survive an agent restart. These directories are outside the volume store
+and are never removed recursively, so nothing here can delete remote data. Only `mount_helper` processes access a
+mounted file system.
 """
 
 from __future__ import annotations
@@ -30,13 +31,17 @@ from orch_support import loggers
 
 log = loggers.get("volumes")
 _IMAGE_PREFIX: Final = "image-"
-#: The directory with a file for each task. It keeps this name because the agents of earlier versions have written it.
+#: The subdirectory with a file for each task that uses the mount. The name must stay, because earlier versions of the
+#: agent have created it.
 _TASK_FILES: Final = "users"
 _KILL_WAIT_S: Final = 1.0
 
 
 class MountPoints:
-    """The mounted file systems below `root`. Mounting and unmounting may take `timeout_s` seconds each."""
+    """Mounts file systems for tasks below `root`, and tracks which tasks use each mount.
+
+    Each mount or unmount times out after `timeout_s` seconds.
+    """
 
     def __init__(self, root: Path, timeout_s: float = defaults.VOLUME_MOUNT_TIMEOUT_MS / 1000) -> None:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -45,7 +50,9 @@ class MountPoints:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def mount_volume(self, task_id: str, name: str, file_system: FileSystem) -> Path:
-        """Mounts a volume for a task and returns its mount point. Each set of options is mounted separately.
+        """Mounts the file system that a volume's driver options describe for a task, and returns its mount point.
+
+        Tasks share the mount if they use the same volume with the same options.
 
         Raises:
             VolumeError: the mount failed or timed out.
@@ -72,13 +79,13 @@ class MountPoints:
         return await self._acquire(task.id, f"layer-{container_key(task)}", operation)
 
     def layer_point(self, key: str) -> Path:
-        """Returns the mount point that `mount_layer` uses for a `container_key`."""
+        """Returns the path at which `mount_layer` mounts the writable layer of the container with this key."""
         return self._root / f"layer-{key}" / "data"
 
     async def populate(self, point: Path, layers: Sequence[str], path: str, cgroups: Sequence[str] = ()) -> None:
-        """Copies the directory `path` of an image into a mounted volume that is empty and writable.
+        """Copies the directory `path` of an image into a mounted volume, if the volume is empty and writable.
 
-        The memory that this fills is charged to `cgroups`.
+        The memory that the copy uses is charged to `cgroups`.
 
         Raises:
             VolumeError: the copy failed or timed out.
@@ -101,7 +108,10 @@ class MountPoints:
         return {directory.name.removeprefix(_IMAGE_PREFIX) for directory in self._root.glob(f"{_IMAGE_PREFIX}*")}
 
     async def release(self, has_ended: Callable[[str], bool]) -> None:
-        """Releases the mounts of tasks for which `has_ended` is true, and unmounts unused ones. Failures are logged."""
+        """Releases the mounts of ended tasks, and unmounts each file system that no task uses any more.
+
+        `has_ended` is called with each task's ID. Failures to unmount are only logged.
+        """
         for directory in list(self._root.iterdir()):
             for task_file in _task_files(directory):
                 if has_ended(task_file.name):
@@ -130,7 +140,7 @@ class MountPoints:
     async def _remove(self, directory: Path) -> None:
         point = directory / "data"
         async with self._lock(directory.name):
-            # A helper left over from a killed agent may have mounted it a second time.
+            # A helper left over from a killed agent may have mounted the file system a second time.
             for _ in range(await asyncio.to_thread(_mount_count, point)):
                 await _run_helper(point, mount_helper.Unmount(), self._timeout_s)
             if not _task_files(directory):
@@ -144,7 +154,7 @@ def _task_files(directory: Path) -> list[Path]:
 
 
 def _mount_count(point: Path) -> int:
-    """Counts the mounts at a path without stat(2), which would wait for the file server."""
+    """Returns how many file systems are mounted at a path. It avoids stat(2), which would wait for a file server."""
     return mounted_paths().count(bytes(point))
 
 

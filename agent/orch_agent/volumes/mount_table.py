@@ -1,4 +1,4 @@
-"""Reads the node's mounts without touching them, because a file server may not respond."""
+"""Reads the node's mount table without accessing the mounted file systems, since a file server may not respond."""
 
 import os
 import re
@@ -17,7 +17,7 @@ def mounted_paths() -> list[bytes]:
 
 
 def mount_in(directory: Path) -> str:
-    """Returns a mount point at or below a directory, or an empty string."""
+    """Returns the path of one mount point at or below a directory, or "" if nothing is mounted there."""
     inside = os.fsencode(directory.parent.resolve() / directory.name) + b"/"
     for point in mounted_paths():
         if (point + b"/").startswith(inside):

@@ -1,4 +1,4 @@
-"""Keeps the pool mounted, and keeps room in it for the tasks."""
+"""Keeps the node's btrfs pool mounted, and keeps enough free space in it for the tasks that write to it."""
 
 from __future__ import annotations
 
@@ -15,35 +15,39 @@ from orch_support import loggers
 from orch_support.waiting import until_tick_s
 
 _log = loggers.get("volumes")
-#: A multiple of the other checks' interval, so that an idle node wakes no more often.
+#: How often the pool's state is checked. It is a multiple of the interval of the node's other checks, so that an idle
+#: node does not wake up more often.
 _INTERVAL_S: Final = 2 * defaults.NODE_CHECK_INTERVAL_MS / 1000
-#: The next look at the free space comes before a writer at this speed could have filled it.
+#: The highest assumed write speed. The free space is checked again before a writer at this speed could fill it.
 _FASTEST_BYTES_PER_S: Final = 8 * 1024 * defaults.MIB
 _SHORTEST_WAIT_S: Final = 0.05
 _LONGEST_WAIT_S: Final = 1.0
 
 
 class PoolMonitor:
-    """Watches the pool of a `VolumeStore`. `mounting_tasks` returns the tasks that mount a volume, in any thread."""
+    """Monitors the node's btrfs pool: keeps it mounted, grows it or drops snapshots, and tracks whether it is usable.
+
+    `mounting_tasks` returns the tasks that mount a volume, and may be called from any thread.
+    """
 
     def __init__(self, store: VolumeStore, mounting_tasks: Callable[[str], Sequence[str]]) -> None:
         self._store = store
         self._pool = store.pool
         self._mounting_tasks = mounting_tasks
-        #: See `NodeDescription.btrfs_problem`.
+        #: Why the node cannot put volumes on btrfs, or "" if it can. Reported as `NodeDescription.btrfs_problem`.
         self.problem = self._pool.problem()
 
     async def run(self, on_change: Callable[[], None]) -> None:
-        """Runs until cancelled, and calls `on_change` whenever `problem` changes."""
+        """Monitors the pool until it is cancelled, and calls `on_change` whenever `problem` changes."""
         loop = asyncio.get_running_loop()
         used = asyncio.Event()
         stop = threading.Event()
-        # Growth must wait neither for the event loop nor for a shared thread.
+        # The pool gets its own thread, because its growth must not wait for the event loop or a shared thread.
         own_thread = ThreadPoolExecutor(1, thread_name_prefix="pool")
         watching = None
 
         def note_use() -> None:
-            with suppress(RuntimeError):  # the loop is closed
+            with suppress(RuntimeError):  # The event loop may already be closed.
                 loop.call_soon_threadsafe(used.set)
 
         self._pool.on_use = note_use
@@ -56,7 +60,8 @@ class PoolMonitor:
                 if problem != self.problem:
                     self.problem = problem
                     on_change()
-                # A node that could have a pool but needs none has nothing to watch.
+                # A node that could have a pool but has none yet needs no periodic check, so it waits for the pool's
+                # first use.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(until_tick_s(_INTERVAL_S) if exists or problem else None):
                         await used.wait()
@@ -66,7 +71,7 @@ class PoolMonitor:
 
     def _read(self) -> tuple[bool, str]:
         exists = False
-        with suppress(OSError):  # the problem says so
+        with suppress(OSError):  # `Pool.problem` reports this error.
             exists = self._pool.exists()
         return exists, self._pool.problem()
 
@@ -77,13 +82,16 @@ class PoolMonitor:
             try:
                 wait_s = self.check()
                 has_failed = False
-            except Exception as error:  # without this loop, the pool would fill up
+            except Exception as error:  # The loop must survive any error, or the pool would fill up.
                 if not has_failed:
                     _log.exception("pool.check_failed", error)
                 wait_s, has_failed = _LONGEST_WAIT_S, True
 
     def check(self) -> float:
-        """Mounts the pool and makes room in it. Returns the seconds until the next check."""
+        """Mounts the pool, and grows it or drops snapshots if it is low on space.
+
+        Returns the number of seconds until the next check is due.
+        """
         if not self._pool.mount():
             return _INTERVAL_S
         self._pool.grow()
@@ -95,9 +103,10 @@ class PoolMonitor:
         return min(max(free_bytes / _FASTEST_BYTES_PER_S, _SHORTEST_WAIT_S), _LONGEST_WAIT_S)
 
     def _drop_snapshots(self) -> None:
-        """Deletes the snapshots of the volumes that run here, whose standbys then need a full copy.
+        """Frees space in a full pool by deleting the snapshots of the volumes that tasks on this node mount.
 
-        Any other snapshot may be a standby, even beside a copy of its volume.
+        The standbys of those volumes then need a full transfer instead of an incremental one. All other snapshots are
+        kept, because each may be a standby, even if this node also has a copy of its volume.
         """
         for volume in self._pool.volumes_with_snapshots():
             is_replaced = self._store.is_kept(volume) or self._store.stale_below(volume)
@@ -105,7 +114,7 @@ class PoolMonitor:
                 continue
             before = self._pool.snapshots(volume)
             for snapshot_id in before:
-                # A new snapshot holds little, and a standby or a move is about to send it.
+                # Keep a new snapshot: it takes little space, and is about to be sent for a standby or a move.
                 if self._pool.snapshot_age_s(volume, snapshot_id) >= defaults.POOL_NEW_SNAPSHOT_MS / 1000:
                     self._pool.delete_snapshot(volume, snapshot_id)
             if not set(before).issubset(self._pool.snapshots(volume)):

@@ -1,4 +1,7 @@
-"""Fills an empty volume from an image. Marker files beside its data tell what to do after an interruption."""
+"""Populates an empty volume with files from an image.
+
+Marker files beside the volume's data record what must be done if the copy is interrupted.
+"""
 
 import os
 from collections.abc import Sequence
@@ -10,14 +13,18 @@ from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_support.loggers import report_damage
 from orch_support.state_files import remove_file, sync_directory, write_file
 
-#: Exists while files are copied from an image, so that an interrupted copy can be undone.
+#: The marker file that exists while files are copied from an image, so that an interrupted copy can be undone.
 _POPULATING = "populating"
-#: Exists once a task has mounted the volume empty. That task may write to it during a later copy from an image.
+#: The marker file that exists once a task has mounted the volume empty. That task may write to the volume during a
+#: later copy from an image.
 _MOUNTED_EMPTY = "mounted-empty"
 
 
 def prepare_data(data: Path, layers: Sequence[str], path: str, *, durable: bool) -> None:
-    """Readies a volume's data for a task that mounts it at `path`. Without `layers`, nothing is copied.
+    """Prepares a volume's data directory for a task, by filling it from the task's image if it is empty.
+
+    The files come from `path`, the volume's mount target, in the image's `layers`. Without `layers`, nothing is copied.
+    An earlier copy that was interrupted is undone first. With `durable`, the copied files are synced to disk.
 
     Raises:
         VolumeError: the image's content cannot be copied.
@@ -26,7 +33,7 @@ def prepare_data(data: Path, layers: Sequence[str], path: str, *, durable: bool)
     is_copied = bool(layers and path)
     if is_copied or is_unfinished(data):
         with files.locked(data.with_name(".lock")):
-            _undo_interrupted_copy(data)  # before anyone can write what a later repair would delete
+            _undo_interrupted_copy(data)  # Undo it before a task can write files that a later repair would delete.
             if is_copied and _is_empty(data):
                 _copy(data, layers, path, durable=durable)
     if path and _is_empty(data):
@@ -34,7 +41,7 @@ def prepare_data(data: Path, layers: Sequence[str], path: str, *, durable: bool)
 
 
 def is_unfinished(data: Path) -> bool:
-    """Returns whether a volume has only a part of its image's files so far."""
+    """Returns whether copying an image's files into a volume is still in progress, or was interrupted."""
     return data.with_name(_POPULATING).exists()
 
 

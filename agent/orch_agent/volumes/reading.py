@@ -1,6 +1,6 @@
 """Reads a volume's directory: measures it, packs it as a tar archive, or computes its fingerprint.
 
-Tasks may change the directory meanwhile. Memory grows only with the number of files that have several names.
+Tasks may change the directory meanwhile. Memory use grows only with the number of files that have several hard links.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from orch_proto import defaults
 
 _CHUNK_BYTES: Final = defaults.RELAY_CHUNK_BYTES
 _ZEROS: Final = bytes(_CHUNK_BYTES)
-#: Bounds the map of a sparse file. Beyond it, the smallest holes are stored as zeros.
+#: The most data extents that are recorded for a sparse file. If it has more, its smallest holes are stored as zeros.
 _MAX_EXTENTS: Final = 100_000
 _OPEN_DIRECTORY: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_DIRECTORY | os.O_CLOEXEC
 _PORTABLE_XATTRS: Final = ("user.", "security.capability", "system.posix_acl_")
@@ -34,12 +34,15 @@ _PRIVILEGED_XATTRS: Final = ("trusted.", "security.NTACL")
 
 
 def keeps_xattr(name: str, *, exact: bool) -> bool:
-    """Returns whether an attribute is copied. Only a move copies those that an unprivileged task cannot set."""
+    """Returns whether an extended attribute is included when a volume is packed or unpacked.
+
+    Attributes that an unprivileged task cannot set are included only with `exact`, which is set for a move.
+    """
     return name.startswith(_PORTABLE_XATTRS) or (exact and name.startswith(_PRIVILEGED_XATTRS))
 
 
 def is_device(entry: TarEntry) -> bool:
-    """Returns whether an entry is a device node. The whiteouts of overlayfs only look like one."""
+    """Returns whether a tar entry is a device node. An overlayfs whiteout, the character device 0:0, does not count."""
     is_whiteout = entry.kind is TarEntryKind.CHARACTER_DEVICE and entry.device == (0, 0)
     return entry.kind in (TarEntryKind.CHARACTER_DEVICE, TarEntryKind.BLOCK_DEVICE) and not is_whiteout
 
@@ -48,12 +51,16 @@ def is_device(entry: TarEntry) -> bool:
 class _Found:
     file: TreeFile
     entry: TarEntry
-    #: Open for reading until the walk continues; -1 unless it is a regular file or a directory.
+    #: The file's descriptor, open for reading until the walk continues. -1 unless it is a regular file or a directory.
     descriptor: int = -1
 
 
 def _opened_files(directory: str) -> Iterator[_Found]:
-    """Yields a directory and everything below it, with attributes and holes."""
+    """Walks a directory tree, and yields the directory and each file in it with a tar entry that describes it.
+
+    Regular files and directories are open while they are yielded, and their entries include extended attributes and the
+    data extents of sparse files.
+    """
     top = os.open(directory, _OPEN_DIRECTORY)
     try:
         for file in walk(top, ".", is_sorted=False, is_live=True):
@@ -69,7 +76,10 @@ def _opened_files(directory: str) -> Iterator[_Found]:
 
 
 def _opened(file: TreeFile) -> Iterator[_Found]:
-    """Yields a regular file or a directory while it is open, or nothing if it has been removed."""
+    """Opens a regular file or a directory, and yields it once with its tar entry and descriptor.
+
+    Yields nothing if the file has been removed meanwhile.
+    """
     is_regular = file.kind is TarEntryKind.FILE
     try:
         if is_regular:
@@ -79,7 +89,7 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
     except FileNotFoundError:
         return
     try:
-        # The helper has no /proc, so it has looked up the name again, and may have found another file.
+        # The helper has no /proc, so opening the file looked up its name again, and may have found another file.
         file.status = os.fstat(descriptor)
         extents = _extents(descriptor, file.status) if is_regular else ()
         yield _Found(file, file.entry(xattrs=_xattrs(descriptor), extents=extents), descriptor)
@@ -88,7 +98,10 @@ def _opened(file: TreeFile) -> Iterator[_Found]:
 
 
 def remove_privileged_xattrs(path: str) -> None:
-    """Removes the attributes that only a move copies, from a file that no task can reach."""
+    """Removes the privileged extended attributes, trusted.* and security.NTACL, from a file.
+
+    Only a move may copy these attributes. The file is accessed by its path, so it must be out of every task's reach.
+    """
     try:
         for name in os.listxattr(path, follow_symlinks=False):
             if name.startswith(_PRIVILEGED_XATTRS):
@@ -111,7 +124,7 @@ def _xattrs(descriptor: int) -> dict[str, bytes]:
 
 
 def _extents(descriptor: int, status: os.stat_result) -> tuple[Extent, ...]:
-    """Returns the parts of a file that hold data."""
+    """Returns the ranges of a file that contain data, leaving out the holes of a sparse file."""
     size = status.st_size
     if status.st_blocks * 512 >= size:
         return (Extent(0, size),)
@@ -123,7 +136,7 @@ def _extents(descriptor: int, status: os.stat_result) -> tuple[Extent, ...]:
             hole = start - end
             end = min(os.lseek(descriptor, start, os.SEEK_HOLE), size)
         except OSError as error:
-            if error.errno != errno.ENXIO:  # the rest is a hole
+            if error.errno != errno.ENXIO:  # ENXIO means that the rest of the file is a hole.
                 raise
             break
         if extents and hole < smallest_hole:
@@ -138,7 +151,7 @@ def _extents(descriptor: int, status: os.stat_result) -> tuple[Extent, ...]:
 
 
 def measure(directory: str) -> int:
-    """Returns roughly how many bytes the files take in an archive or on another disk."""
+    """Returns roughly how many bytes the files in a directory tree would take in an archive or on another disk."""
     total_bytes = 0
     waiting = [os.scandir(directory)]
     while waiting:
@@ -146,7 +159,7 @@ def measure(directory: str) -> int:
         if child is None:
             waiting.pop()
             continue
-        with suppress(OSError):  # removed meanwhile
+        with suppress(OSError):  # The file may have been removed meanwhile.
             if child.is_dir(follow_symlinks=False):
                 waiting.append(os.scandir(child.path))
             else:
@@ -157,10 +170,12 @@ def measure(directory: str) -> int:
 
 
 def pack(directory: str, write: Callable[[bytes], object], *, exact: bool, on_data: Callable[[int], None]) -> list[str]:
-    """Writes a directory as a tar archive, and returns warnings. The end marker is written only after success.
+    """Writes a directory tree as a tar archive, and returns warnings about files that were left out or changed.
+
+    The end-of-archive marker is written only after success.
 
     Args:
-        directory: its entries are named ``./PATH``.
+        directory: the tree to pack. Its entries are named ``./PATH``.
         write: receives the archive.
         exact: include device nodes and privileged attributes, which an import does not accept.
         on_data: called with the size of each chunk of file content.
@@ -198,12 +213,14 @@ def pack(directory: str, write: Callable[[bytes], object], *, exact: bool, on_da
 
 
 def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bool = False) -> str:
-    """Returns a checksum of all names, metadata and content, regardless of the file system's order and block size.
+    """Returns a checksum of all the names, metadata and content in a directory tree, to verify a copy of it.
+
+    The checksum does not depend on the file system's directory order or block size.
 
     Args:
         directory: the tree.
         on_data: called with the size of each chunk of file content.
-        from_disk: do not use cached content.
+        from_disk: read the content from the disk instead of the page cache.
 
     Raises:
         VolumeError, OSError: something cannot be read.
@@ -214,7 +231,7 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
         entry = found.entry
         content = linked.get(_inode(found))
         if content is not None:
-            total += 1  # tells hard links from copies
+            total += 1  # This makes a hard link's fingerprint differ from that of a copy.
         else:
             if from_disk and entry.extents:
                 os.posix_fadvise(found.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -228,12 +245,19 @@ def fingerprint(directory: str, on_data: Callable[[int], None], *, from_disk: bo
 
 
 def _inode(found: _Found) -> tuple[int, int]:
-    """Each btrfs subvolume has its own device, and repeats the inode numbers of the others."""
+    """Returns a file's (device, inode) pair, which identifies it among hard links.
+
+    The inode number is not enough, because each btrfs subvolume has its own device number and reuses the inode numbers
+    of other subvolumes.
+    """
     return found.file.status.st_dev, found.file.status.st_ino
 
 
 def _content_checksum(found: _Found, on_data: Callable[[int], None]) -> bytes:
-    """Digests the CRC of each aligned chunk that is not all zeros, so that holes need not be read."""
+    """Returns a checksum of a file's content that is the same whether its zeros are stored or are holes.
+
+    It hashes the offset and CRC of each aligned chunk that is not all zeros, so holes need not be read.
+    """
     digest = hashlib.sha256()
     end = 0
     for extent in found.entry.extents:

@@ -1,7 +1,8 @@
-"""Replaces the directories of several volumes as if in one step.
+"""Atomically replaces the directories of several volumes with new ones.
 
 A database must not start with its tables from one moment and its log from another. So a journal is written first, and
-whoever finds it after a crash finishes the work. The caller holds the lock of the volumes' directory.
+after a crash, the next caller that finds the journal finishes the replacement. The caller must hold the lock of the
+volumes' directory.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,18 +18,24 @@ log = loggers.get("volumes")
 
 
 class Replacement(msgspec.Struct, frozen=True):
-    """One volume's part. The names are those of entries in the volumes' directory."""
+    """The journal entry for swapping one volume's directory with a staging directory that has its new data.
+
+    `volume`, `staging` and `keep_as` are names of entries in the volumes' directory.
+    """
 
     volume: str
     staging: str
-    #: The inode of the directory with the new data. It tells whether the directories have been swapped.
+    #: The inode of the directory with the new data, which shows whether the two directories have been swapped yet.
     inode: int
-    #: The next name of the old directory. If it is empty, the old directory stays at `staging`.
+    #: The volume name under which the old directory is kept. If this is empty, the old directory stays at `staging`.
     keep_as: str
 
 
 class Replacer:
-    """Replaces directories below `root`. `mark_kept` gets each old directory just before it becomes a volume."""
+    """Swaps the volume directories below `root` with staging directories, either all of them or none.
+
+    `mark_kept` is called with each old directory that is kept, just before it is renamed to become a volume itself.
+    """
 
     def __init__(self, root: Path, mark_kept: Callable[[Path], None]) -> None:
         self._root = root
@@ -36,17 +43,20 @@ class Replacer:
         self._mark_kept = mark_kept
 
     def replace(self, replacements: Sequence[Replacement]) -> None:
-        """Replaces all of the volumes, or raises OSError and replaces none."""
+        """Swaps each volume's directory with its staging directory, or raises OSError and swaps none."""
         self.finish()
         write_file(self._journal, msgspec.json.encode(replacements))
         self._swap_all(replacements)
         try:
             self._keep_old(replacements)
-        except OSError as error:  # the new data is in place, and the next `finish` does the rest
+        except OSError as error:  # The new data is in place, and the next call of `finish` does the rest.
             log.warning("volume.replacement_unfinished", error=error)
 
     def finish(self) -> None:
-        """Completes what the journal describes. Until this succeeds, a staging directory may have data to keep."""
+        """Completes an interrupted replacement from its journal, if there is one.
+
+        Until this succeeds, staging directories must not be deleted, because they may contain data that has to be kept.
+        """
         if not self._journal.exists():
             return
         try:
@@ -63,7 +73,8 @@ class Replacer:
                 if not self._is_swapped(each):
                     self._swap(each)
         except OSError:
-            # The tasks are about to start again, so it would be too late to finish this afterwards.
+            # Roll back, because the tasks are about to start again, and it would be too late to finish the swap after
+            # that.
             for each in filter(self._is_swapped, replacements):
                 self._swap(each)
             remove_file(self._journal)

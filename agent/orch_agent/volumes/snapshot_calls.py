@@ -1,4 +1,4 @@
-"""Serves the leader's `SnapshotCall`. node.proto describes its messages."""
+"""Serves the leader's `SnapshotCall`, which manages a node's volume snapshots. node.proto describes its messages."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult, Snapsho
 
 
 class SnapshotCalls:
-    """Takes, sends, receives, lists and deletes the snapshots in the node's pool.
+    """Takes, sends, receives, lists and deletes the snapshots in the node's btrfs pool, at the leader's request.
 
     Args:
         volumes: the node's volumes.
-        take: adds a snapshot with this ID of each of these volumes.
+        take: takes a snapshot of each of the given volumes, with the given snapshot ID.
     """
 
     def __init__(self, volumes: VolumeStore, take: Callable[[Sequence[str], str], Awaitable[object]]) -> None:
@@ -29,7 +29,7 @@ class SnapshotCalls:
         self._take = take
 
     async def serve(self, call: SnapshotCall, client: ClientStream) -> None:
-        """Serves a call, and sends its result or error."""
+        """Performs the snapshot operation that the leader's call asks for, and sends back its result or error."""
         snapshots = call.snapshots
         async with answering(client, RelayResult()) as inputs:
             match call.step:
@@ -58,7 +58,10 @@ class SnapshotCalls:
         return [VolumeSnapshot(volume=volume, id=each) for volume in volumes for each in self._pool.snapshots(volume)]
 
     def _require_current(self, snapshots: Sequence[VolumeSnapshot]) -> None:
-        """A copy that has been replaced must not update a standby, even for managers that have forgotten that."""
+        """Raises `VolumeError` if this node's copy of a volume has been replaced, and so must not be snapshotted.
+
+        A replaced copy must not update a standby, even at the request of managers that have forgotten the replacement.
+        """
         for snapshot in snapshots:
             if snapshot.generation < self._volumes.stale_below(snapshot.volume):
                 raise VolumeError(f"its copy of {snapshot.volume} has been replaced by another", "see orch status")

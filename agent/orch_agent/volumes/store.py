@@ -33,18 +33,20 @@ from orch_support.state_files import sync_directory, write_file
 log = loggers.get("volumes")
 _DATA = "_data"
 _METADATA_FILE = "volume.json"
-#: Holds the number that `mark_stale` has noted. Nodes of earlier versions have written files with this name.
+#: The file that contains the generation which `mark_stale` has recorded. The name must stay, because earlier versions
+#: have written such files.
 _STALE = "superseded"
-#: Exists while the copy is diverged or orphaned, and from a join until the leader has seen it.
+#: The marker file of a copy that must be kept, because it may have data that no other copy has. It exists while the
+#: copy is diverged or orphaned, and from a join until the leader has seen the copy.
 _KEPT = "kept"
-#: Has an empty file for each volume that was removed without a manager.
+#: The directory that has an empty file for each volume that was removed without a manager.
 _REMOVED = ".removed"
 _REMOVALS_KEPT = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Volume:
-    """A local volume."""
+    """A local volume on this node, as read from its directory."""
 
     name: str
     #: The host directory that holds the data.
@@ -54,24 +56,24 @@ class Volume:
     created: str
     #: Describes the damage to `volume.json`. Empty if it is intact.
     damage: str = ""
-    #: Whether the data is in the pool.
+    #: Whether the data is a subvolume in the node's btrfs pool.
     is_subvolume: bool = False
-    #: Whether that subvolume is not there, as while the pool is not mounted.
+    #: Whether the volume's subvolume cannot be found, for example because the pool is not mounted.
     is_missing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class StagedData:
-    """The next data of a volume."""
+    """New data for a volume, which waits in a staging directory until `VolumeStore.commit` swaps it in."""
 
     name: str
-    #: What `VolumeStore.stage` has returned.
+    #: The directory with the new data, as `VolumeStore.stage` returned it.
     path: Path
-    #: If there are none, the volume keeps its own.
+    #: The volume's new labels. If this is empty, the volume keeps its current labels.
     labels: Mapping[str, str]
-    #: Whether the volume may have files.
+    #: Whether existing files may be replaced. If not, the commit fails unless the volume is empty.
     replace: bool
-    #: If set, those files become a volume with this name, which must be kept.
+    #: If set, the replaced files are saved as a volume with this name, which is marked to be kept.
     keep_as: str = ""
 
 
@@ -83,16 +85,19 @@ class _Metadata(msgspec.Struct):
 
 
 class VolumeStore:
-    """The volumes below a directory. Safe for concurrent use by threads and processes."""
+    """Creates, inspects, replaces and removes the local volumes in one directory of the node.
+
+    It is safe for concurrent use by threads and processes.
+    """
 
     def __init__(self, root: Path, pool: PoolOptions | None = None) -> None:
         """Creates `root` if necessary, mounts its pool, and removes staging directories left behind by a crash."""
         self._root = root
         self.pool = Pool(root, pool or PoolOptions())
-        #: Receives Docker's volume events, from any thread. Those of one volume have its labels as attributes.
+        #: Receives Docker-style volume events, from any thread. An event about one volume has its labels as attributes.
         self.on_event: StoreEventSink = lambda *_: None
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
-        root.chmod(0o700)  # tasks can leave setuid programs and device nodes here
+        root.chmod(0o700)  # Keep other users out, because tasks can leave setuid executables and device nodes here.
         self._replacer = Replacer(root, _mark_replaced)
         with files.locked(root / ".lock"):
             self.pool.mount()
@@ -101,7 +106,7 @@ class VolumeStore:
                     self._replacer.finish()
                     self._refuse_mounts(leftover)
                     self._delete(leftover)
-                except (OSError, VolumeError) as error:  # such as an immutable file
+                except (OSError, VolumeError) as error:  # For example, the directory contains an immutable file.
                     log.warning("volumes.leftover_kept", path=str(leftover), reason=error)
             self.pool.tidy()
 
@@ -116,10 +121,12 @@ class VolumeStore:
         durable: bool = True,
         as_subvolume: bool = False,
     ) -> Volume:
-        """Returns the volume `name`, creating it if necessary. An existing volume keeps its labels and its form.
+        """Returns the volume `name`, creating it if necessary.
 
-        Unless `nocopy` is set, an empty volume is populated from `image_path` in `image_layers` (topmost first).
-        Damaged metadata is rewritten. `durable` is off for a volume that no task uses after a power loss.
+        With `as_subvolume`, a new volume is created in the btrfs pool. An existing volume stays where it is and keeps
+        its labels, but damaged metadata is rewritten. Unless `nocopy` is set, an empty volume is populated from
+        `image_path` in `image_layers` (topmost first). Pass `durable=False` to skip syncing for a volume that no task
+        would use after a power loss.
 
         Raises:
             InvalidVolumeName: the name is not valid.
@@ -136,15 +143,18 @@ class VolumeStore:
         return self._read(name, directory)
 
     def require(self, name: str, generation: int | None, node: str) -> None:
-        """Checks a volume whose data the managers expect on this node, so that it is not recreated empty.
+        """Checks that this node still has the data of a volume that the managers expect here, and that it is current.
+
+        This keeps a lost volume from being silently recreated empty.
 
         Args:
             name: the volume's name.
-            generation: that of the copy which a task is about to mount. None accepts a stale copy.
-            node: this node's name, for the advice.
+            generation: the generation of the copy that a task is about to mount, as the managers know it. With None, a
+                stale copy is accepted.
+            node: this node's name, for the advice in errors.
 
         Raises:
-            VolumeError: it has vanished, or it became stale after the state that the managers have.
+            VolumeError: the data has vanished, or the copy was replaced later than the managers' state shows.
         """
         forget = f"orch volume rm --node {node} {name}"
         self._require_pool(name)
@@ -163,7 +173,13 @@ class VolumeStore:
             )
 
     def mark_stale(self, name: str, below: int, *, is_kept: bool = False) -> None:
-        """Notes that the generations of a volume below a number were replaced, and whether it must be kept."""
+        """Records on disk that this node's copy of a volume has been replaced by another copy.
+
+        Args:
+            name: the volume's name.
+            below: the copy counts as stale if the managers give it a generation below this number.
+            is_kept: whether the copy may have data that no other copy has, and so must be protected from removal.
+        """
         self.inspect(name)
         if is_kept:
             write_file(self._directory(name) / _KEPT, b"")
@@ -172,28 +188,31 @@ class VolumeStore:
         write_file(self._directory(name) / _STALE, str(below).encode())
 
     def keep_all(self) -> None:
-        """Marks the named volumes with data as kept. The leader clears the mark of those that no other node has."""
+        """Marks every non-empty named volume as kept, which protects it from removal, when the node joins a cluster.
+
+        The leader later clears the mark of each volume that no other node has.
+        """
         for name in self.names():
             if not name.startswith(ANONYMOUS_PREFIX) and not self.is_empty(name):
                 write_file(self._directory(name) / _KEPT, b"")
 
     def stale_below(self, name: str) -> int:
-        """Returns the number that `mark_stale` has noted, or 0."""
+        """Returns the generation below which this node's copy of a volume is stale, or 0 if it is not marked stale."""
         try:
             return int((self._directory(name) / _STALE).read_bytes())
         except (OSError, ValueError, InvalidVolumeName):
             return 0
 
     def is_kept(self, name: str) -> bool:
-        """Returns whether a volume is marked as one that must be kept."""
+        """Returns whether a volume is protected from removal, because it may have data that no other copy has."""
         return bool(VOLUME_NAME.match(name)) and (self._directory(name) / _KEPT).exists()
 
     def is_subvolume(self, name: str) -> bool:
-        """Returns whether a volume exists, and its data belongs to the pool."""
+        """Returns whether a volume exists and stores its data in a subvolume of the node's btrfs pool."""
         return bool(VOLUME_NAME.match(name)) and self.pool.data_of(self._directory(name) / _DATA) is not None
 
     def note_removal(self, name: str) -> None:
-        """Remembers that a user removed a volume without a manager, so that it does not count as lost."""
+        """Records that a user removed a volume without involving a manager, so that its data does not count as lost."""
         with files.locked(self._root / ".lock"):
             (self._root / _REMOVED).mkdir(exist_ok=True)
             write_file(self._root / _REMOVED / name, b"")
@@ -202,7 +221,7 @@ class VolumeStore:
                 path.unlink()
 
     def noted_removals(self) -> Sequence[str]:
-        """Returns the volumes from `note_removal` that have not been created again."""
+        """Returns the names of the volumes that were removed without a manager and have not been created again."""
         return sorted(path.name for path in self._root.glob(f"{_REMOVED}/*"))
 
     def inspect(self, name: str) -> Volume:
@@ -214,7 +233,12 @@ class VolumeStore:
         return self._read(name, self._directory(name))
 
     def readable(self, name: str) -> Volume:
-        """Like `inspect`, but raises `VolumeError` if the volume's subvolume is missing."""
+        """Returns the volume `name` after checking that its data is accessible, mounting the pool if necessary.
+
+        Raises:
+            VolumeNotFound: the volume does not exist.
+            VolumeError: the pool cannot be mounted, or the volume's subvolume is missing.
+        """
         self._require_pool(name)
         volume = self.inspect(name)
         if volume.is_missing:
@@ -223,7 +247,11 @@ class VolumeStore:
         return volume
 
     def identity(self, name: str) -> tuple[str, int]:
-        """Returns what changes when a volume is removed or replaced. All subvolumes have the same inode number."""
+        """Returns the real path and inode of a volume's data, for detecting that the volume was removed or replaced.
+
+        The path is included because all subvolumes have the same inode number. Returns ("", 0) if the data does not
+        exist.
+        """
         data = self._directory(name) / _DATA
         try:
             return os.path.realpath(data), data.stat().st_ino
@@ -231,7 +259,7 @@ class VolumeStore:
             return "", 0
 
     def names(self, prefix: str = "") -> Sequence[str]:
-        """Returns the sorted names that start with a prefix. Unlike `list`, it opens no volume."""
+        """Returns the sorted names of the volumes that start with `prefix`. Unlike `list`, it reads no metadata."""
         with os.scandir(self._root) as entries:
             return sorted(
                 each.name for each in entries if each.name.startswith(prefix) and VOLUME_NAME.match(each.name)
@@ -253,11 +281,11 @@ class VolumeStore:
         Args:
             name: the volume's name.
             mounting_tasks: returns the tasks that mount a volume. Omit it if the volume's only task has finished.
-            even_if_kept: the user has named this copy.
+            even_if_kept: remove the volume even if it is marked as kept, because the user has named this very copy.
 
         Raises:
             VolumeNotFound: the volume does not exist.
-            VolumeInUse: a task has mounted it, it must be kept, or a file system is mounted in it.
+            VolumeInUse: a task has mounted the volume, it is marked as kept, or a file system is mounted in it.
         """
         directory = self._directory(name)
         trash = self._new_staging_path()
@@ -282,7 +310,10 @@ class VolumeStore:
         self._delete(trash)
 
     def is_empty(self, name: str) -> bool:
-        """Returns whether a volume has no files or does not exist. A missing subvolume may have some."""
+        """Returns whether a volume has no files or does not exist.
+
+        A volume whose subvolume is missing does not count as empty, because the subvolume may have files.
+        """
         with (
             contextlib.suppress(FileNotFoundError, NotADirectoryError),
             os.scandir(self._directory(name) / _DATA) as children,
@@ -291,11 +322,11 @@ class VolumeStore:
         return not self.is_subvolume(name)
 
     def is_being_populated(self, name: str) -> bool:
-        """Returns whether a volume has only a part of its image's files so far."""
+        """Returns whether copying an image's files into a volume is still in progress, or was interrupted."""
         return populating.is_unfinished(self._directory(name) / _DATA)
 
     def stage_empty(self) -> Path:
-        """Returns an empty directory beside the volumes. `discard` it later."""
+        """Creates an empty staging directory beside the volumes, and returns it. Pass it to `discard` later."""
         data = self._new_staging_path() / _DATA
         data.mkdir(parents=True)
         data.parent.chmod(0o700)
@@ -303,14 +334,15 @@ class VolumeStore:
         return data
 
     def stage(self, name: str, *, as_subvolume: bool = False, from_snapshot: str = "") -> Path:
-        """Returns the directory for a volume's next data, or a link to it. `discard` it later.
+        """Creates a staging directory for the data that will replace a volume's, and returns its path.
 
-        It is a writable snapshot of `from_snapshot`, or else it is empty and has the volume's present owner and mode.
+        For a subvolume, the path is a symlink into the pool. The directory is a writable copy of the snapshot
+        `from_snapshot`, or else it is empty and has the volume's current owner and mode. Pass it to `discard` later.
 
         Raises:
             VolumeError: the node cannot have a pool, or lacks the snapshot.
         """
-        self._refuse_mounts(self._directory(name))  # before the transfer, which may be long
+        self._refuse_mounts(self._directory(name))  # Fail now rather than after the transfer, which may take long.
         if from_snapshot:
             return self._stage_subvolume(name, from_snapshot)
         data = self._stage_subvolume(name) if as_subvolume else self.stage_empty()
@@ -334,11 +366,13 @@ class VolumeStore:
         return link
 
     def commit(self, group: Sequence[StagedData], *, mounting_tasks: Callable[[str], Sequence[str]]) -> None:
-        """Makes staged and synced data that of its volumes: of all or of none, even after a crash.
+        """Atomically replaces the data of a group of volumes with their staged data, which must be synced to disk.
+
+        Either all the volumes are replaced or none is, even after a crash. Missing volumes are created.
 
         Raises:
-            VolumeInUse: a task has mounted a volume, or a file system is mounted in it.
-            VolumeError: it has files that may not be replaced, or cannot be kept.
+            VolumeInUse: a task has mounted one of the volumes, or a file system is mounted in it.
+            VolumeError: a volume has files that may not be replaced, or that cannot be saved under `keep_as`.
         """
         with files.locked(self._root / ".lock"):
             replacements = [self._prepare_commit(staged, mounting_tasks(staged.name)) for staged in group]
@@ -363,7 +397,7 @@ class VolumeStore:
         return Replacement(name, staging.name, staging.stat().st_ino, keep_as)
 
     def discard(self, staged: Path) -> None:
-        """Removes what `stage` created or `commit` replaced."""
+        """Deletes a staging directory, which contains the staged data or, after `commit`, the volume's old data."""
         trash = self._new_staging_path()
         # A commit that is still under way must not install a directory that is being emptied.
         with files.locked(self._root / ".lock"):
@@ -373,7 +407,10 @@ class VolumeStore:
         self._delete(trash)
 
     def _delete(self, staging: Path) -> None:
-        """Removes a staging directory and its subvolume. Without the pool, that is left to a later start."""
+        """Removes a staging directory and its subvolume, if it has one.
+
+        If the pool is not mounted, both are left for a later start of orchd to remove.
+        """
         try:
             self.pool.remove_data(staging / _DATA)
         except VolumeError as error:
@@ -387,13 +424,19 @@ class VolumeStore:
             raise VolumeError(f"the data of volume {name} is missing from its node", advice)
 
     def _refuse_mounts(self, directory: Path) -> None:
-        """Raises `VolumeInUse` if deleting a volume would also empty a file system that somebody has mounted in it."""
+        """Raises `VolumeInUse` if a file system is mounted inside a volume's directory or subvolume.
+
+        Deleting the volume would also delete the files of that file system.
+        """
         for part in (directory, self.pool.data_of(directory / _DATA)):
             if point := part and mount_in(part):
                 raise VolumeInUse(f"a file system is mounted at {point}, and would lose its files", "unmount it first")
 
     def _new_staging_path(self) -> Path:
-        """Returns a path for data that is not, or no longer, a volume's. The next start removes what is left there."""
+        """Returns an unused path for a staging directory, for data that is not yet, or no longer, a volume's.
+
+        Whatever is left at such a path is removed when orchd next starts.
+        """
         return self._root / f".staging-{secrets.token_hex(8)}"
 
     def _create(self, directory: Path, labels: Mapping[str, str], *, durable: bool, as_subvolume: bool) -> None:
@@ -430,7 +473,10 @@ class VolumeStore:
 
 
 def _mark_replaced(directory: Path) -> None:
-    """Makes a volume count as diverged. Its labels go, or it would pass for a part of its stack."""
+    """Marks the directory with a volume's replaced data as a diverged copy, which must be kept.
+
+    Its labels are removed, because it would otherwise be mistaken for a volume of its stack.
+    """
     _write_metadata(directory, {}, durable=True)
     write_file(directory / _KEPT, b"")
     write_file(directory / _STALE, b"1")

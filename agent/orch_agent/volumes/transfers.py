@@ -1,4 +1,7 @@
-"""Serves the relayed calls that read and write whole volumes. node.proto describes their messages."""
+"""Serves the leader's calls that read or write a whole volume, for exports, imports, moves and restores.
+
+node.proto describes the messages of these calls.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,11 @@ def _start(request: Pack | Unpack) -> AbstractAsyncContextManager[HelperProcess]
 
 
 async def _next_report(helper: HelperProcess, client: ClientStream) -> calls.VolumeReport:
-    """Returns the helper's next report, or raises RelayFailed. Its progress goes straight to the caller."""
+    """Waits for the archive helper's next report and returns it, forwarding progress messages to the caller.
+
+    Raises:
+        RelayFailed: the helper has failed.
+    """
     while True:
         message: Progress | Report = await helper.receive(Progress | Report)
         if isinstance(message, Report):
@@ -52,7 +59,7 @@ async def _next_report(helper: HelperProcess, client: ClientStream) -> calls.Vol
 
 @dataclass(slots=True)
 class _Write:
-    """A `VolumeWriteCall` that is being served."""
+    """The state of a `VolumeWriteCall` in progress: its staged data, and the group with which it is committed."""
 
     data: StagedData
     group_id: str
@@ -60,7 +67,7 @@ class _Write:
 
 
 class VolumeTransfers:
-    """The handler of `VolumeReadCall` and `VolumeWriteCall`.
+    """Streams whole volumes from this node (`VolumeReadCall`), and replaces them with new data (`VolumeWriteCall`).
 
     Args:
         volumes: the node's volumes.
@@ -80,7 +87,10 @@ class VolumeTransfers:
         self._discards: set[asyncio.Task[None]] = set()
 
     async def serve(self, call: calls.RelayCall, client: ClientStream) -> None:
-        """Serves a call, and sends its result or error. After an error, no volume has changed."""
+        """Serves one call to read or write a volume, and sends back its result or error.
+
+        After an error, no volume has changed.
+        """
         async with answering(client, calls.RelayResult()) as inputs:
             with self._permit(call):
                 if call.HasField("volume_read"):
@@ -89,7 +99,11 @@ class VolumeTransfers:
                     await self._write(call.volume_write, client, inputs, call.client)
 
     def _permit(self, call: calls.RelayCall) -> AbstractContextManager[None]:
-        """Holds a permit. The leader fills a group's volumes one at a time, so they share the first one's permit."""
+        """Returns a context manager that takes one of the node's permits for concurrent volume transfers.
+
+        It raises `RelayFailed` if none is available. The leader fills the volumes of a group one at a time, so they all
+        share the permit of the group's first call.
+        """
         group_id = call.volume_write.group_id
         if group_id and any(write.group_id == group_id for write in list(self._writes.values())):
             return nullcontext()
@@ -98,14 +112,15 @@ class VolumeTransfers:
         return self._permits.hold(call.client, refusal)
 
     async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: CallerFrames) -> None:
-        await asyncio.to_thread(self._volumes.readable, call.name)  # which may mount the pool
+        # This call may mount the pool, which `identity` needs.
+        await asyncio.to_thread(self._volumes.readable, call.name)
         identity = await asyncio.to_thread(self._volumes.identity, call.name)
         volume = await asyncio.to_thread(self._volumes.readable, call.name)
 
         async def require_intact() -> None:
             if await asyncio.to_thread(self._volumes.identity, call.name) != identity:
                 raise VolumeError("the volume was removed or replaced while it was read", "try again")
-            # A move would lose what a task writes from now on. An export may run while tasks do.
+            # A move would lose whatever a task writes from now on. An export may run while tasks use the volume.
             mounting_tasks = self._mounting_tasks(call.name) if call.exact else ()
             if mounting_tasks:
                 raise VolumeInUse(f"{', '.join(mounting_tasks)} has not stopped", "try again")
@@ -120,7 +135,8 @@ class VolumeTransfers:
             helper.send(Proceed())
             async with first_error_group() as group:
                 packing = group.create_task(_outcome(_next_report(helper, client)), name="volume-pack")
-                # The last chunk waits for the checks, so that a failed archive lacks its end marker.
+                # Withhold the archive's last bytes until the checks have passed, so that a failed archive lacks its end
+                # marker.
                 tail = b""
                 while data := await helper.output.read(defaults.RELAY_CHUNK_BYTES - len(tail)):
                     unsent = tail + data
@@ -160,28 +176,35 @@ class VolumeTransfers:
             else:
                 can_grow = call.as_subvolume and self._volumes.pool.is_file()
                 async with _start(Unpack(str(directory), call.exact, can_grow)) as helper, first_error_group() as group:
-                    await client.send(ready)  # only now, because a move then stops the tasks that mount the volume
+                    # Report readiness only once the helper has started, because a move then stops the tasks that mount
+                    # the volume.
+                    await client.send(ready)
                     group.create_task(_feed(inputs, helper.input), name="volume-unpack")
                     await client.send(calls.RelayOutput(volume=await _next_report(helper, client)))
             if not write.is_committed:
                 await self._commit(write, call.group_size)
         finally:
             self._writes.pop(staged, None)
-            # After a commit, this removes the previous data. Nobody waits for that, and tasks need other threads.
+            # After a commit, this removes the previous data. It runs in the background, and not in the threads that
+            # tasks need.
             discard = asyncio.create_task(run_for_client(share, lambda: self._volumes.discard(staged)))
             self._discards.add(discard)
             discard.add_done_callback(self._discards.discard)
 
     def _require_room(self, call: calls.VolumeWriteCall, staged: Path) -> None:
         if call.snapshot_id:
-            return  # it shares its blocks with the snapshot
+            return  # A writable snapshot needs no room, because it shares its blocks with the original snapshot.
         if call.as_subvolume:
             self._volumes.pool.require_room(call.needed_bytes)
         else:
             require_space(staged, call.needed_bytes)
 
     async def _commit(self, first: _Write, group_size: int) -> None:
-        """Replaces a volume, and the others of its group. The leader proceeds only once all of them are staged."""
+        """Atomically replaces the volume of the write `first`, and the other volumes of its group, with their new data.
+
+        The leader sends `proceed` only once all `group_size` volumes are staged, so a missing one means that its call
+        was interrupted.
+        """
         group = {first.data.name: first}
         if first.group_id:
             group |= {each.data.name: each for each in list(self._writes.values()) if each.group_id == first.group_id}
@@ -189,7 +212,11 @@ class VolumeTransfers:
             raise VolumeError("the restore of another volume of the group was interrupted", "try again")
 
         def begin_commit(name: str) -> Sequence[str]:
-            """Runs under the store's lock, so that the write of a former leader cannot land on top of a later one."""
+            """Invalidates all other pending writes to a volume, and returns the tasks that mount the volume.
+
+            It raises `VolumeError` if another write has invalidated this one. It runs under the store's lock, so that a
+            former leader's write cannot overwrite a later one.
+            """
             if group[name].data.path not in self._writes:
                 raise VolumeError("another import or move has replaced the volume meanwhile", "try again")
             for path, other in list(self._writes.items()):
@@ -206,7 +233,7 @@ class VolumeTransfers:
     async def _restore(
         self, call: calls.VolumeWriteCall, staged: Path, client: ClientStream, inputs: CallerFrames
     ) -> None:
-        """Fills the staging directory from a backup, and returns when the caller proceeds."""
+        """Fills the staging directory from a backup, reports the result, and waits for the caller's `proceed`."""
         await inputs.next("end_of_data")
         progress = calls.ImageTransfer(phase=calls.ImageTransfer.PHASE_RESTORING, total_bytes=call.needed_bytes)
         report = await run_with_progress(self._read_backup(call.backup, staged, progress), progress, client, inputs)
@@ -215,8 +242,8 @@ class VolumeTransfers:
 
 
 async def _feed(inputs: CallerFrames, pipe: asyncio.StreamWriter) -> None:
-    """Passes the archive to the helper, and returns when the caller proceeds."""
-    with suppress(BrokenPipeError, ConnectionResetError):  # the helper reports why
+    """Writes the archive in the caller's data frames to the helper's input, and waits for the caller's `proceed`."""
+    with suppress(BrokenPipeError, ConnectionResetError):  # If the helper has exited, it reports the reason itself.
         while True:
             frame = await inputs.next("data", "end_of_data")
             if frame.end_of_data:
@@ -228,7 +255,10 @@ async def _feed(inputs: CallerFrames, pipe: asyncio.StreamWriter) -> None:
 
 
 async def _outcome(report: Awaitable[calls.VolumeReport]) -> calls.VolumeReport | RelayFailed:
-    """Returns an error instead of raising it. That would cancel a write, and with it the stream."""
+    """Awaits the archive helper's report, and returns either the report or the `RelayFailed` that it raised.
+
+    Raising the error inside the task group would cancel a write to the caller, and with it the gRPC stream.
+    """
     try:
         return await report
     except RelayFailed as error:

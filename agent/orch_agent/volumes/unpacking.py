@@ -1,8 +1,8 @@
 """Unpacks an untrusted tar archive into a new directory that nothing else uses.
 
-The rules are stricter than those for layers, because a backup must be restored as it is or not at all: a name outside
-the directory, a path through a link, a device node and a missing end marker are all refused. Memory does not grow with
-the archive.
+The rules are stricter than those for image layers, because a backup must be restored exactly or not at all: a name
+outside the directory, a path through a symlink, a device node (except in a move) and a missing end marker are all
+refused. Memory use does not grow with the archive.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from orch_images.tar.compression import open_decompressed
 from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
 from orch_proto import defaults
 
-#: Only the disk limits the size and the number of files.
+#: The limits for a volume's archive. Only the disk limits its size and its number of files.
 _LIMITS: Final = UnpackLimits(
     entries=1 << 62,
     unpacked_bytes=1 << 96,
     path_bytes=256 * (defaults.VOLUME_DEPTH + 1),
     extended_header_bytes=4 * defaults.MIB,
 )
-#: After this much, the free space is checked and the kernel is asked to start writing.
+#: Each time this much has been written, the free space is checked and the kernel is asked to start writeback.
 _STEP_BYTES: Final = 8 * defaults.MIB
 _ENTRY_BYTES: Final = 4096
 _DEFAULT_ACL: Final = "system.posix_acl_default"
@@ -57,10 +57,10 @@ _Parts = tuple[str, ...]
 
 
 def require_space(directory: Path | int, needed_bytes: int) -> None:
-    """Checks that data fits on the file system of a path or a descriptor.
+    """Checks that `needed_bytes` and a reserve fit on the file system of a directory, given as a path or descriptor.
 
     Raises:
-        NoSpace: it does not, or the inodes run out.
+        NoSpace: the data does not fit, or the file system is running out of inodes.
     """
     found = os.statvfs(directory)
     advice = "free some space there (orch system df), or choose another node"
@@ -77,13 +77,18 @@ def require_space(directory: Path | int, needed_bytes: int) -> None:
 def unpack(
     source: ByteSource, directory: str, *, exact: bool, on_data: Callable[[int], None], can_grow: bool = False
 ) -> None:
-    """Unpacks a plain or compressed archive. The other arguments are as in `reading.pack`.
+    """Unpacks a plain or compressed tar archive into a volume's new directory.
 
-    With `can_grow`, the directory is in a loopback image, so a file may be larger than the present free space.
+    Args:
+        source: the archive.
+        directory: the directory to fill, which nothing else may be using.
+        exact: accept device nodes and privileged attributes, as for a move.
+        on_data: called with the size of each chunk of file content.
+        can_grow: the directory is in a loopback image, so a file may be larger than the current free space.
 
     Raises:
         ImageError: the archive is incomplete, malformed or hostile.
-        NoSpace: it does not fit.
+        NoSpace: the archive's content does not fit.
     """
     with SafeRoot(directory) as root:
         entries = TarStream(open_decompressed(source)[1], _LIMITS, strict=True)
@@ -100,8 +105,8 @@ class _Unpacker:
         self._on_data = on_data
         self._exact = exact
         self._unchecked_bytes = 0
-        #: The directories from the root to the current one. Each gets its metadata when the archive leaves it, because
-        #: new files would change its time and inherit its default ACL.
+        #: The directories from the root to the current one. Each gets its metadata only when the archive leaves it,
+        #: because new files would change its modification time and inherit its default ACL.
         self._open: list[tuple[_Parts, TarEntry]] = []
 
     def run(self) -> None:
@@ -121,7 +126,10 @@ class _Unpacker:
             raise ArchiveRefused("the archive has no entries", "check that it is the right file")
 
     def _count(self, size_bytes: int) -> bool:
-        """Checks the free space once per step, and returns whether it did."""
+        """Counts unpacked bytes, and checks the free disk space after every `_STEP_BYTES`.
+
+        Returns whether this call made the check.
+        """
         self._unchecked_bytes += size_bytes
         if self._unchecked_bytes < _STEP_BYTES:
             return False
@@ -151,13 +159,17 @@ class _Unpacker:
             self._create(entry, parent, name)
 
     def _enter(self, parts: _Parts) -> int:
-        """Makes a directory the current one, creating it if necessary, and returns its descriptor."""
+        """Makes a directory the one that is being filled, creating it if necessary, and returns its descriptor.
+
+        The directories that the archive thereby leaves get their final metadata.
+        """
         while self._open and not self._current_contains(parts):
             self._leave()
         for depth in range(len(self._open), len(parts) + 1):
             self._count(_ENTRY_BYTES)
             descriptor = self._root.directory(parts[:depth], create=True)
-            # The archive may have been here before, or may not list this directory.
+            # Remember the directory's current metadata to restore it on leaving: the archive may have visited this
+            # directory before, or may have no entry for it.
             status = os.fstat(descriptor)
             xattrs = {}
             with suppress(OSError):
@@ -181,7 +193,7 @@ class _Unpacker:
             self._write(entry, os.open(name, NEW_FILE, 0o600, dir_fd=parent))
             return
         if entry.kind is TarEntryKind.HARD_LINK:
-            parent = os.dup(parent)  # `SafeRoot` may close it
+            parent = os.dup(parent)  # `SafeRoot` may close the original descriptor while it looks up the link's source.
             try:
                 source_parent, source = self._root.parent("/".join(_split(entry.target)))
                 os.link(source, name, src_dir_fd=source_parent, dst_dir_fd=parent, follow_symlinks=False)
@@ -208,7 +220,8 @@ class _Unpacker:
                     end += os.pwrite(descriptor, data[end - offset :], end)
                 self._on_data(len(data))
                 if self._count(max(len(data), _ENTRY_BYTES)):
-                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # shortens the final sync
+                    # Starting writeback now shortens the final sync.
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             if end < entry.size:  # a sparse file that ends in a hole
                 os.ftruncate(descriptor, entry.size)
             self._set_metadata(descriptor, entry)
@@ -216,7 +229,10 @@ class _Unpacker:
             os.close(descriptor)
 
     def _set_metadata(self, descriptor: int, entry: TarEntry) -> None:
-        """Sets the owner first, because chown clears setuid bits and capabilities."""
+        """Applies a tar entry's owner, mode, extended attributes and modification time to an open file or directory.
+
+        The owner is set first, because chown clears setuid bits and file capabilities.
+        """
         os.fchown(descriptor, entry.uid, entry.gid)
         os.fchmod(descriptor, entry.mode)
         for name, value in _attributes(entry).items():
@@ -250,7 +266,7 @@ def _encode_acl(entry: TarEntry, text: str) -> bytes:
 
 
 def _parse_acl_rule(line: str) -> tuple[int, int, int]:
-    """Returns the tag, the ID and the permission bits of ``user:1000:rw-``, or of ``user:name:rw-:1000``."""
+    """Parses one ACL rule, such as ``user:1000:rw-`` or ``user:name:rw-:1000``, into (tag, ID, permission bits)."""
     kind, who, access, *number = line.partition("#")[0].strip().split(":")
     bits = sum(bit for letter, bit in _ACL_BITS.items() if letter in access)
     owner = _ACL_NO_ID

@@ -18,8 +18,9 @@ log = loggers.get("task")
 
 _PARSER_TIMEOUT_S = 60
 
-#: The profile, in apparmor.d(5) syntax. It avoids include files, because they differ between distributions.
-#: Without the ABI, the host decides what needs a rule: Debian 13 would deny user namespaces and parts of io_uring.
+#: The default profile, in apparmor.d(5) syntax. It avoids include files, because they differ between distributions.
+#: Without the `abi` line, the host decides what needs a rule: Debian 13 would deny user namespaces and parts of
+#: io_uring.
 PROFILE_TEXT = f"""
 abi <abi/3.0>,
 profile {APPARMOR_PROFILE} flags=(attach_disconnected, mediate_deleted) {{
@@ -70,7 +71,7 @@ def _is_loaded() -> bool:
 
 
 def _load_default() -> str:
-    """Loads or replaces the default profile; returns an error message or an empty string."""
+    """Loads or replaces the default AppArmor profile in the kernel. Returns an error message, or "" on success."""
     if in_user_namespace():
         return "a rootless node cannot load profiles"
     parser = find_parser()
@@ -91,7 +92,7 @@ def _load_default() -> str:
 
 
 class AppArmor:
-    """Chooses profiles, and loads the default one when a task needs it. Thread-safe."""
+    """Chooses each task's AppArmor profile, and loads the default profile when a task needs it. Thread-safe."""
 
     def __init__(self) -> None:
         self._is_enabled = _is_enabled()
@@ -99,7 +100,9 @@ class AppArmor:
         self._load_error: str | None = None
 
     def profile_for(self, privileges: types.Privileges) -> str:
-        """Returns the name of a task's profile, or an empty string for none. May block.
+        """Returns the name of a task's AppArmor profile, or "" if the task runs unconfined.
+
+        The call may block while it loads the default profile.
 
         Raises:
             TaskFailure: the task names a profile that this node cannot apply.
@@ -113,16 +116,17 @@ class AppArmor:
         elif name in ("", APPARMOR_PROFILE):
             problem = self._ensure_default()
         else:
-            return name  # the runtime fails the start if it is not loaded
+            return name  # The runtime fails the start if this profile is not loaded.
         if not problem:
             return APPARMOR_PROFILE
         if name:
             raise TaskFailure(f"cannot apply the AppArmor profile {name}: {problem}", types.FAILURE_REASON_START)
-        return ""  # a task that names no profile also runs on a node without AppArmor
+        return ""  # A task that names no profile may also run on a node without AppArmor.
 
     def _ensure_default(self) -> str:
         with self._lock:
-            # The first task replaces the profile of an earlier version. `aa-remove-unknown` unloads it at any time.
+            # The first task always loads the profile, to replace that of an earlier orch version. Later tasks check
+            # that it is still loaded, because `aa-remove-unknown` can unload it at any time.
             if self._load_error == "" and _is_loaded():
                 return ""
             error = _load_default()

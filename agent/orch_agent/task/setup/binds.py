@@ -1,7 +1,8 @@
 """Resolves a bind mount's source once, checks it against the node's policy, and mounts the checked path.
 
-Containers can replace anything below a writable directory with a symbolic link at any time. The checked path contains
-no links, and every later use opens it with ``RESOLVE_NO_SYMLINKS``, so a swapped link fails the task.
+Containers can replace anything below a writable directory with a symlink at any time. To avoid that TOCTOU race, the
+checked path contains no symlinks, and every later use opens it with ``RESOLVE_NO_SYMLINKS``. A symlink that is swapped
+in afterwards makes the task fail.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import Team
 from orch_runtime.config import Mount
 
-_MAX_LINKS: Final = 40  # path_resolution(7)
+_MAX_LINKS: Final = 40  # The kernel's limit on symlinks in one path; see path_resolution(7).
 
 
 @dataclass(frozen=True, slots=True)
 class NodePolicy:
-    """What decides the privileges of a task on this node."""
+    """The rules that decide which privileges a task may have on this node: the node's own, and those of the teams."""
 
     #: The rules of ``orchd --deny``.
     denied: Collection[str] = ()
@@ -49,7 +50,10 @@ class NodePolicy:
     daemon_dirs: Collection[str] = ()
 
     def refusal_reason(self, owner: str, required: Collection[str]) -> str:
-        """Returns the first privilege that an owner's task may not have, followed by advice, or an empty string."""
+        """Returns the first of the `required` privileges that is denied, followed by advice, or "" if all are allowed.
+
+        `owner` is the task's team, or "" for the administrators.
+        """
         if denied := first_denied(self.denied, required):
             return f"{denied}; {HOW_TO_LIFT}"
         if owner:
@@ -66,20 +70,20 @@ class BindRefused(Exception):  # noqa: N818 - named for the condition
 
 @dataclass(frozen=True, slots=True)
 class BindSource:
-    """A source that the policy allows."""
+    """A resolved bind mount source that the node's policy allows."""
 
     #: An absolute path that contained no symbolic links when it was checked.
     path: str
     #: Whether the policy would also allow writing.
     may_write: bool
-    #: The daemon's directories under `path`, as relative paths. They appear empty in the container.
+    #: The directories of orchd that lie under `path`, as relative paths. They appear empty in the container.
     hidden: tuple[str, ...] = ()
     #: Whether a missing source may be created.
     may_create: bool = True
 
 
 def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool) -> BindSource:
-    """Resolves the source of a bind mount.
+    """Resolves the symlinks in a bind mount's source, and checks that the node's policy allows the resulting path.
 
     Args:
         source: the path in the spec, with placeholders expanded.
@@ -100,23 +104,24 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
         path = _resolve(source, policy.teams)
         if owner:
             _check_team_path(source, path, owner, policy.teams, read_only=read_only)
-        # A rule may name a link too, so the real paths are compared.
+        # A deny rule may name a symlink too, so the real paths are compared.
         denied = [kind + os.path.realpath(item) for kind, item in map(split_path, policy.denied) if item]
     except OSError as error:
         raise BindRefused(f"the bind source {source}, which changed while it was checked") from error
     privilege = bind_privilege(path, read_only=read_only)
     if first_denied(denied, [privilege]):
         raise BindRefused(f"{privilege}; {HOW_TO_LIFT}")
-    # The operator may have made /data a link to a home directory. No container can have done that.
+    # The operator may have made a top-level directory such as /data a symlink to a home directory. No container can
+    # have created that symlink.
     is_operators_link = not owner and path == _with_real_top(source)
     link_adds_root = is_root_equivalent(privilege) and not is_root_equivalent(BIND + source)
     if link_adds_root and not is_operators_link:
         raise BindRefused(f"{source}: a symbolic link leads to {path}, a system path; mount the target directly")
-    # Only a mount that is known to be root-equivalent reaches orch's own files.
+    # Only a mount that was requested as root-equivalent may reach orch's own files.
     if is_root_equivalent(requested) and not read_only:
         return BindSource(path, may_write=True)
     own = _own_parts(path, policy.daemon_dirs, read_only=read_only)
-    # A read-only mount of a directory above orch's own is allowed, with those masked.
+    # A read-only mount of a directory that contains orch's own directories is allowed, with those directories masked.
     can_hide_own = read_only and path not in own
     exposes_own = bool(own) and not can_hide_own
     if exposes_own and not is_root_equivalent(requested):
@@ -128,13 +133,17 @@ def check_source(source: str, owner: str, policy: NodePolicy, *, read_only: bool
 
 
 def _with_real_top(source: str) -> str:
-    """Returns a path in which only the top-level directory is resolved."""
+    """Returns `source` with only its top-level directory, such as /data, resolved if that is a symlink."""
     parts = Path(source).parts
     return str(Path(os.path.realpath(Path(*parts[:2])), *parts[2:]))
 
 
 def _resolve(source: str, teams: TeamsByName) -> str:
-    """Returns a path without links. A link in a directory that a team can write to must not lead out of that."""
+    """Resolves all symlinks in a path, and returns the real path.
+
+    Raises:
+        BindRefused: a symlink inside a directory that a team can write to leads out of that directory.
+    """
     writable = [directory for team in teams.values() for directory in _writable_directories(team)]
     resolved = "/"
     names = list(Path(source).parts)
@@ -155,7 +164,11 @@ def _resolve(source: str, teams: TeamsByName) -> str:
 
 
 def _check_team_path(source: str, path: str, owner: str, teams: TeamsByName, *, read_only: bool) -> None:
-    """Checks that a resolved path is still in the team's directory, which may be a link, and in no other team's."""
+    """Raises `BindRefused` if a bind source resolves to a path that the team `owner` must not mount.
+
+    The resolved `path` must still be inside the team's allowed directory, which may itself be a symlink, and must not
+    overlap a writable directory of another team.
+    """
     usable = [directory for directory, is_writable in directories_of(teams[owner]) if is_writable or read_only]
     allowed = [directory for directory in usable if is_below(source, directory)]
     if not any(is_below(path, _resolve(directory, teams)) for directory in allowed):
@@ -166,13 +179,19 @@ def _check_team_path(source: str, path: str, owner: str, teams: TeamsByName, *, 
 
 
 def _writable_directories(team: Team) -> list[str]:
-    """Returns the real paths of a team's outermost writable directories. It could turn the inner ones into links."""
+    """Returns the real paths of the outermost host directories that a team may mount as writable.
+
+    Nested directories are left out, because the team could replace them with symlinks.
+    """
     paths = {path for path, writes in directories_of(team) if writes}
     return [os.path.realpath(path) for path in paths if not any(is_below(path, other) for other in paths - {path})]
 
 
 def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> list[str]:
-    """Returns the parts of orch's directories that mounting `path` exposes. Its code may be read."""
+    """Returns the paths within orch's own directories that a bind mount of `path` would expose.
+
+    The directories with orch's code count only for a writable mount, because reading the code is harmless.
+    """
     directories = list(daemon_dirs)
     if not read_only:
         directories.append(sys.prefix)
@@ -183,13 +202,14 @@ def _own_parts(path: str, daemon_dirs: Collection[str], *, read_only: bool) -> l
         # The subdirectory `binds` is set aside for the data of bind mounts.
         if paths_overlap(path, directory) and not is_below(path, f"{directory}/binds"):
             inner = max(path, directory, key=len)
-            if not any(is_below(inner, part) for part in parts):  # as the pool usually is
+            # Skip a directory that is inside one already listed, as the btrfs pool usually is.
+            if not any(is_below(inner, part) for part in parts):
                 parts.append(inner)
     return parts
 
 
 def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_only_node: bool = False) -> Mount:
-    """Returns the mount for a checked source, and creates the source if the mount asks for that.
+    """Returns the runtime's bind mount for a checked source, creating a missing source if the spec asks for that.
 
     Raises:
         TaskFailure: the source is missing or cannot be created, or the propagation is not valid.
@@ -199,7 +219,7 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_onl
         return TaskFailure(f"mount at {target}: {reason}", types.FAILURE_REASON_MOUNT)
 
     propagation = mount.bind.propagation or "rprivate"
-    if propagation not in PROPAGATIONS:  # any other mount option, such as "rw", would take effect
+    if propagation not in PROPAGATIONS:  # Without this check, any other mount option, such as "rw", would take effect.
         raise failure(f"{propagation!r} is not a valid propagation; use rprivate or rslave")
     if not os.path.lexists(source.path):
         is_wanted = mount.bind.create_host_path or (mount.bind.create_on_only_node and is_on_only_node)

@@ -34,7 +34,7 @@ from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LimitsPlan, LogOptions
 
 CPU_PERIOD_US = 100_000
-#: The kind of limit in a plan for each field of a `BlockDeviceLimit`.
+#: The runtime's name for the block I/O limit in each field of a `BlockDeviceLimit`.
 _BLOCK_LIMITS: Final = {
     "weight": "weight",
     "read_bytes_per_s": "rbps",
@@ -51,7 +51,7 @@ def container_config(
     mounts: Sequence[Mount],
     node: NodeFacts,
 ) -> ContainerConfig:
-    """Returns a task's configuration: the secure defaults with the service's settings applied.
+    """Returns the runtime configuration of a task's container: secure defaults with the service's settings applied.
 
     Raises:
         TaskFailure: a setting is not valid, such as an unknown capability.
@@ -94,10 +94,11 @@ def pids_limit(limits: types.Limits) -> int:
 
 
 def capabilities(added: Sequence[str], dropped: Sequence[str], *, raw_sockets: bool = True) -> list[str]:
-    """Returns the default capabilities with additions and removals. Accepts ``ALL``; the ``CAP_`` prefix is optional.
+    """Returns a container's Linux capabilities: the defaults, plus `added` and minus `dropped`.
 
-    As in Docker, dropping ALL keeps only the added capabilities, and adding ALL keeps all but the dropped ones. A
-    capability that is both added and dropped is kept. `raw_sockets` says whether the defaults include NET_RAW.
+    Both lists accept ``ALL``, and the ``CAP_`` prefix is optional. As in Docker, dropping ALL keeps only the added
+    capabilities, and adding ALL keeps all but the dropped ones. A capability that is both added and dropped is kept.
+    `raw_sockets` says whether the defaults include NET_RAW.
     """
     default = DEFAULT_CAPABILITIES if raw_sockets else CAPABILITIES_WITHOUT_NET_RAW
     return list(_chosen_capabilities(default, tuple(added), tuple(dropped)))
@@ -145,7 +146,7 @@ def seccomp(profile: str, granted: tuple[str, ...]) -> Filter | None:
 
 
 def rlimits(ulimits: Sequence[types.Ulimit]) -> dict[str, tuple[int, int]]:
-    """Returns a task's rlimits: the requested ones plus a default for nofile.
+    """Returns a task's rlimits as (soft, hard) pairs by name: the requested ulimits, plus a default for nofile.
 
     The default is capped at the node's own limit. Requested limits are passed to the runtime unchanged.
     """
@@ -158,10 +159,10 @@ def rlimits(ulimits: Sequence[types.Ulimit]) -> dict[str, tuple[int, int]]:
 
 
 def resources(limits: types.Limits, reservations: types.Resources) -> LimitsPlan:
-    """Returns the limits of a task's cgroup.
+    """Converts a task's resource limits and reservations to the memory, CPU, block I/O and PID limits of its cgroup.
 
     Raises:
-        TaskFailure: a path is not a block device on this node.
+        TaskFailure: a path in the block I/O limits is not a block device on this node.
     """
     return {
         **_memory_limits(limits, reservations),
@@ -184,7 +185,10 @@ def _memory_limits(limits: types.Limits, reservations: types.Resources) -> Limit
 
 
 def _cpu_limits(limits: types.Limits, reservations: types.Resources) -> LimitsPlan:
-    """As in Docker, a CPU limit becomes a quota per 100 ms and a reservation becomes shares (1024 per CPU)."""
+    """Returns the CPU settings of a task's cgroup.
+
+    As in Docker, a CPU limit becomes a quota per 100 ms, and a reservation becomes shares (1024 per CPU).
+    """
     plan: LimitsPlan = {}
     shares = limits.cpu_shares or (reservations.nano_cpus * 1024 // 1_000_000_000)
     if shares:
@@ -201,7 +205,10 @@ def _cpu_limits(limits: types.Limits, reservations: types.Resources) -> LimitsPl
 
 
 def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
-    """Returns the user to resolve inside the container, or None for root. As in Docker, either part may be empty."""
+    """Returns the "USER[:GROUP]" as which a container runs, from its spec or its image, or None for root.
+
+    The runtime resolves the names inside the container. As in Docker, the user or the group may be empty.
+    """
     user = (spec.user or image.user).removesuffix(":")
     if user.startswith(":"):
         return f"0{user}"
@@ -214,9 +221,10 @@ def _sysctls(spec: specs.ContainerSpec, *, shares_network: bool) -> dict[str, st
 
 
 def _in_fixed_order(values: Mapping[str, str]) -> dict[str, str]:
-    """Sorts a protobuf map, whose order differs in each process.
+    """Returns a protobuf map as a dict sorted by key, because the map's own order differs in each process.
 
-    A restarted agent repeats a pending start, which the supervisor refuses unless the plan has the same checksum.
+    A restarted agent repeats a pending start, and the supervisor refuses the repetition unless the container's
+    configuration has the same checksum.
     """
     return dict(sorted(values.items()))
 
@@ -273,7 +281,7 @@ def log_options(task: objects.Task, path: Path, automatic_files: int = defaults.
 
 
 def _journal_fields(task: objects.Task) -> dict[str, str]:
-    """Returns the fields of Docker's journald driver, and orch's own."""
+    """Returns the journal fields for a task's log entries: those of Docker's journald driver, plus orch's own."""
     full_id = container_id(task)
     name = task_name(task)
     image = task.spec.container.image

@@ -1,4 +1,4 @@
-"""Applies the edits of a task's CDI devices to its configuration."""
+"""Adds a task's CDI (Container Device Interface) devices, such as GPUs, to its container's configuration."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from orch_runtime.config import ContainerConfig
 
 
 def apply_devices(config: ContainerConfig, task: Task, catalogue: Catalogue) -> dict[str, list[Any]]:
-    """Adds the device nodes, mounts, variables, groups and hooks of the task's devices. Each is added once.
+    """Adds the device nodes, mounts, variables, groups and hooks of a task's CDI devices to `config`, each once.
 
     Returns:
-        The hooks that the agent runs instead of the runtime, by name.
+        The hooks that the agent must run instead of the runtime, by stage, such as "poststart".
 
     Raises:
         TaskFailure: the node no longer has the devices that the task was given.
@@ -28,7 +28,7 @@ def apply_devices(config: ContainerConfig, task: Task, catalogue: Catalogue) -> 
     awaits_devices = awaits_start(task) and not task.assigned_devices
     if not requests or awaits_devices:
         return {}
-    # Only the requests were checked, so a task gets nothing that they do not cover.
+    # The policy check covered only the task's requests, so the task must get no device that they do not match.
     devices, reason = claim(requests, [each for each in catalogue.devices if each in task.assigned_devices])
     if reason or len(devices) != len(task.assigned_devices):
         wanted = ", ".join(each.name for each in task.assigned_devices) or "its devices"
@@ -40,7 +40,7 @@ def apply_devices(config: ContainerConfig, task: Task, catalogue: Catalogue) -> 
     _add_variables(config, edits)
     _add_mounts(config, edits)
     gids = {gid for each in edits for gid in each.additional_gids}
-    config.additional_gids += sorted(gids - {0})  # CDI ignores 0
+    config.additional_gids += sorted(gids - {0})  # CDI ignores group ID 0.
     return _add_hooks(config, edits)
 
 
@@ -75,7 +75,10 @@ def _add_mounts(config: ContainerConfig, edits: list[Edits]) -> None:
 
 
 def _add_hooks(config: ContainerConfig, edits: list[Edits]) -> dict[str, list[Any]]:
-    """Adds the runtime's hooks. Returns the others as they appear in a bundle's config.json."""
+    """Adds to `config` the CDI hooks that the runtime runs: createContainer and startContainer.
+
+    Returns the remaining hooks by stage, in the format of an OCI bundle's config.json.
+    """
     on_node: dict[str, list[Any]] = {}
     for hook in dict.fromkeys(hook for each in edits for hook in each.hooks):
         if hook.hook_name == "createContainer":

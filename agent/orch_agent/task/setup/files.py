@@ -49,9 +49,10 @@ class BindFile:
 
 
 def own_addresses(task: objects.Task, networks: Mapping[str, objects.Network]) -> list[str]:
-    """Returns the addresses of a task's host name. Routes and published ports lead to the first.
+    """Returns the IP addresses to which a task's host name resolves.
 
-    They are all of one family, because resolvers would put IPv6 first whatever the order in /etc/hosts.
+    The first is the address to which routes and published ports lead. The addresses are either all IPv4 or all IPv6,
+    because resolvers would put IPv6 first whatever the order in /etc/hosts.
     """
     attached = (networks.get(each.network_id) for each in task.networks)
     endpoint = task.endpoint.spec
@@ -77,7 +78,7 @@ def hosts_file(
         own_name: the task's hostname.
         gateway: the node's address, which replaces ``host-gateway``.
         host_text: the node's /etc/hosts, which replaces the standard entries with host networking.
-        addresses: those of the hostname.
+        addresses: the IP addresses to which the task's hostname resolves.
     """
     on_host = task.spec.container.namespaces.network == "host" and bool(host_text.strip())
     lines = [f"{host_text.rstrip()}\n" if on_host else _LOCAL_HOSTS]
@@ -123,7 +124,7 @@ def resolv_conf(task: objects.Task, host_text: str) -> str:
 
 
 def _host_options(text: str) -> list[str]:
-    """Returns the options of a resolv.conf(5). Unlike other settings, they add up."""
+    """Returns the values of all `options` lines in a resolv.conf(5). Unlike other settings, these lines add up."""
     options: list[str] = []
     for line in text.splitlines():
         words = re.split("[#;]", line)[0].split()
@@ -133,7 +134,7 @@ def _host_options(text: str) -> list[str]:
 
 
 def _last_line(text: str, key: str) -> list[str]:
-    """Returns the values of a resolv.conf(5) setting. Its last occurrence wins."""
+    """Returns the values on the last line for `key` in a resolv.conf(5), where the last occurrence wins."""
     for line in reversed(text.splitlines()):
         words = line.split()
         if words and words[0] == key:
@@ -151,7 +152,10 @@ def write_task_files(
     secrets: Mapping[str, objects.Secret],
     configs: Mapping[str, objects.Config],
 ) -> list[BindFile]:
-    """Writes the files of a task and returns where each appears inside it.
+    """Writes a task's hosts, hostname, resolv.conf, secrets and configs to `directory`.
+
+    Returns:
+        The files, each with the path at which it is to be mounted in the container.
 
     Raises:
         TaskFailure: a secret or config that the task uses has not been delivered to this node.
@@ -168,7 +172,7 @@ def write_task_files(
         path = directory / name
         path.write_text(text, encoding="utf-8")
         path.chmod(0o644)
-        # A writable file is a private copy, and the three copies share a small tmpfs.
+        # If these three files are writable, the container gets private copies of them, which share a small tmpfs.
         is_too_large_to_copy = len(text.encode()) > COPIED_FILES_BYTES // 4
         binds.append(BindFile(path, f"/etc/{name}", read_only=is_too_large_to_copy))
     contents = FileRenderer(task, node, secrets, configs)
@@ -192,10 +196,10 @@ def write_task_files(
 def secret_variables(
     task: objects.Task, node: NodeFacts, secrets: Mapping[str, objects.Secret], configs: Mapping[str, objects.Config]
 ) -> list[str]:
-    """Returns ``NAME=value`` for each variable that comes from a secret.
+    """Returns ``NAME=value`` for each of a task's environment variables that takes its value from a secret.
 
     Raises:
-        TaskFailure: a secret has not been delivered to this node, or a variable cannot hold it.
+        TaskFailure: a secret has not been delivered to this node, or its data is not valid in a variable.
     """
     if not task.spec.container.secret_env:
         return []
@@ -220,7 +224,7 @@ def _read_host_file(path: str) -> str:
 
 
 def remove_task_files(directory: Path) -> None:
-    """Deletes a task's files, including its secrets."""
+    """Deletes a task's directory with all the files in it, including its secrets."""
     shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -241,7 +245,10 @@ def _target(path: str, directory: str) -> str:
 
 
 def _write_data(directory: Path, position: int, file: types.FileTarget, data: bytes) -> Path:
-    """Writes a secret or config. Its file is named after its position, so that no input becomes part of the path."""
+    """Writes a secret or config to a file with the requested owner and mode, and returns the file's path.
+
+    The file is named after its position in the spec, so that no user input becomes part of the path.
+    """
     directory.mkdir(mode=0o700, exist_ok=True)
     path = directory / str(position)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -253,9 +260,10 @@ def _write_data(directory: Path, position: int, file: types.FileTarget, data: by
 
 
 def write_init_files(upper: str, lower: Sequence[str]) -> None:
-    """Adds Docker's "init layer": /.dockerenv, which programs use to detect a container, and /etc/mtab.
+    """Adds the files of Docker's "init layer", /.dockerenv and /etc/mtab, to a task's writable layer.
 
-    Idempotent. A file is skipped if it conflicts with the image's content.
+    Applications use /.dockerenv to detect a container. The call is idempotent, and skips a file that conflicts with the
+    image's content.
 
     Args:
         upper: the task's writable layer, not yet mounted.

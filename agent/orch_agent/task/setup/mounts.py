@@ -29,31 +29,35 @@ from orch_runtime.config import Mount
 
 
 def bind_file(bind: BindFile) -> Mount:
-    """Returns the mount for a task file.
+    """Returns the bind mount for a file that orch adds to a task, such as /etc/hosts or a secret.
 
-    Writable files are private copies, so they cannot use up the node's space.
+    A writable file is mounted as a private copy, so that the task cannot use it to fill the node's space.
     """
     options = ("ro" if bind.read_only else "rw", "nosuid", "nodev", "rprivate")
     return Mount(bind.target, "bind", str(bind.source), options, copy=not bind.read_only)
 
 
 def with_files(mounts: Sequence[Mount], files: Sequence[BindFile]) -> tuple[Mount, ...]:
-    """Appends the task's files to its mounts. They come last, so that no volume or tmpfs hides a secret or config.
+    """Returns a task's mounts followed by the mounts for its added files, such as /etc/hosts, secrets and configs.
 
-    A mount at exactly the path of a file, such as /etc/hosts, replaces that file.
+    The files come last, so that no volume or tmpfs hides them. But a mount at exactly the path of a file replaces that
+    file.
     """
     taken = {mount.target for mount in mounts}
     return (*mounts, *(bind_file(file) for file in files if file.target not in taken))
 
 
 def named_volumes(task: objects.Task, node: NodeFacts) -> set[str]:
-    """Returns the volumes that a task's spec names."""
+    """Returns the names of the volumes that a task's spec mounts, with their placeholders expanded."""
     mounts = (mount for mount in task.spec.container.mounts if mount.type == types.MOUNT_TYPE_VOLUME)
     return {expand(mount.source, task, node) for mount in mounts}
 
 
 def expanded_file_system(mount: types.Mount, task: objects.Task, node: NodeFacts) -> FileSystem | None:
-    """Returns the file system of a volume with its placeholders filled in, or None if it has none."""
+    """Returns the file system that a volume's driver options describe, with placeholders expanded.
+
+    Returns None if the mount has no such options.
+    """
     if file_system_of(mount) is None:
         return None
     return FileSystem.parse({name: expand(value, task, node) for name, value in mount.volume.driver.options.items()})
@@ -100,13 +104,13 @@ def build_mounts(
     binds: Mapping[int, BindSource],
     has_quota: bool = False,
 ) -> tuple[Mount, ...]:
-    """Creates the task's volumes and returns its mounts, sorted by target.
+    """Creates a task's volumes, and returns all the mounts for its container, sorted by target path.
 
     `mounted` has the mount points of images and of volumes with driver options, by target. `binds` has the checked
     sources of bind mounts, by position among the task's mounts.
 
     Raises:
-        TaskFailure: a source is missing or not usable, or its team's quota allows no further volumes.
+        TaskFailure: a source is missing or not usable, or the quota of the task's team allows no further volumes.
     """
     mounts: dict[str, Mount] = {}
     volume = partial(_volume, lower_dirs=lower_dirs, volumes=volumes, task=task, has_quota=has_quota)
@@ -115,7 +119,7 @@ def build_mounts(
         source = expand(mount.source, task, node)
         match mount.type:
             case types.MOUNT_TYPE_BIND if is_api_socket(mount):
-                pass  # `TaskSockets` provides it.
+                pass  # `TaskSockets` provides the mount for the Docker API socket.
             case types.MOUNT_TYPE_BIND:
                 mounts[target] = bind_mount(mount, binds[position], target, is_on_only_node=task.is_on_only_node)
             case types.MOUNT_TYPE_TMPFS:
@@ -151,7 +155,10 @@ def _tmpfs(mount: types.Mount, target: str) -> Mount:
 
 
 def _check_copy(volumes: VolumeStore, name: str, task: objects.Task, node: NodeFacts) -> None:
-    """Refuses a missing or outdated copy. Just after a join, the managers do not know yet what this node has."""
+    """Raises `TaskFailure` if this node's copy of a volume is missing, outdated or unknown to the managers.
+
+    The last case occurs just after a join, when the managers do not know yet which volumes this node has.
+    """
     try:
         if name in task.expected_volumes or volumes.stale_below(name):
             volumes.require(name, task.expected_volumes.get(name, 0), node.hostname)
@@ -166,7 +173,10 @@ def _check_copy(volumes: VolumeStore, name: str, task: objects.Task, node: NodeF
 
 
 def _require_room(volumes: VolumeStore, name: str, team: str) -> None:
-    """Counts a new anonymous volume towards a quota. Only its node knows of it once its container is gone."""
+    """Raises `TaskFailure` if a new anonymous volume would exceed its team's quota on this node.
+
+    The node enforces this quota, because only the node knows of an anonymous volume once its container is gone.
+    """
     names = volumes.names(ANONYMOUS_PREFIX)
     if len(names) < defaults.QUOTA_VOLUME_COPIES or name in names:
         return
@@ -193,7 +203,8 @@ def _volume(
     # The anonymous volumes of a service are removed with their task.
     is_kept = bool(mount.source) or is_standalone(task)
     if creator_key(name):
-        labels.pop(TEAM_LABEL, None)  # it decides whose quota counts the volume, so a spec must not set it
+        # This label decides which team's quota counts the volume, so a spec must not set it.
+        labels.pop(TEAM_LABEL, None)
         if is_kept and task.team:
             labels[TEAM_LABEL] = task.team
         if is_kept and has_quota:
@@ -204,7 +215,8 @@ def _volume(
             labels=labels,
             image_layers=lower_dirs,
             image_path=target,
-            nocopy=mount.volume.no_copy or point is not None,  # `mount_volumes` fills a volume with a mount point
+            # `mount_volumes` has already populated a volume that has its own mount point.
+            nocopy=mount.volume.no_copy or point is not None,
             durable=is_kept,
             as_subvolume=name in task.btrfs_volumes,
         )
@@ -220,7 +232,9 @@ def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> Mo
 
 
 def _check_subpath(directory: str, subpath: str, what: str) -> None:
-    """Checks a subpath early to give a clear error. The runtime is responsible for resolving links safely.
+    """Checks that a mount's subpath exists in a volume's directory.
+
+    This early check only serves to give a clear error. The runtime is responsible for resolving symlinks safely.
 
     Raises:
         TaskFailure: the subpath does not exist.

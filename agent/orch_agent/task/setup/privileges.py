@@ -23,7 +23,9 @@ from orch_runtime.config.unconfined import unconfine
 
 
 def check_policy(task: objects.Task, policy: NodePolicy, node: NodeFacts) -> dict[int, BindSource]:
-    """Enforces the node's policy independently of the manager. Symbolic links in bind sources are resolved.
+    """Checks that the node's policy allows all of a task's privileges and bind mounts.
+
+    The node does this independently of the manager's own check, and resolves the symlinks in bind sources.
 
     Args:
         task: the task to check.
@@ -83,7 +85,7 @@ def apply_privileges(config: ContainerConfig, task: objects.Task) -> None:
     config.device_rules += [f"allow {rule}" for rule in spec.device_cgroup_rules]
     if spec.privileges.privileged:
         unconfine(config, keep_seccomp=bool(spec.privileges.seccomp))
-    # A privileged task has the node's devices, but one that it maps to the same path wins.
+    # A privileged task has all of the node's devices, but an explicit mapping to the same path takes precedence.
     by_path = {device.path: device for device in (*config.devices, *mapped)}
     config.devices = list(by_path.values())
 
@@ -102,7 +104,7 @@ def _share_namespaces(config: ContainerConfig, modes: types.NamespaceModes) -> N
 def _mapped(mapping: types.DeviceMapping) -> Iterator[DeviceNode]:
     """Yields the mapped device, or every device below a mapped directory."""
     target = mapping.container_path or mapping.host_path
-    # Use the path that was checked: ".." after a link would resolve elsewhere.
+    # Use the normalised path that the policy checked, because ".." after a symlink would resolve elsewhere.
     source = Path(privileges.normal_path(mapping.host_path))
     if os.path.isdir(source):  # noqa: PTH112 -- Path.is_dir raises if a name is too long
         for path in sorted(source.rglob("*"))[:MAX_DEVICES]:

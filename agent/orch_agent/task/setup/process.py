@@ -14,14 +14,20 @@ from orch_runtime.child.execute import DEFAULT_PATH
 
 
 def arguments(spec: specs.ContainerSpec, image: ImageConfig) -> tuple[str, ...]:
-    """Returns the command line. Empty if neither the service nor the image specifies a command."""
+    """Returns the command line of a container's main process: the entrypoint followed by its arguments.
+
+    The result is empty if neither the service nor the image specifies a command.
+    """
     entrypoint = tuple(spec.entrypoint) if spec.entrypoint_set else (image.entrypoint or ())
     inherited = () if spec.entrypoint_set else (image.cmd or ())
     return (*entrypoint, *(spec.args if spec.args_set else inherited))
 
 
 def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list[str]:
-    """Returns the environment as ``NAME=value`` entries. The runtime sets HOME, because it resolves the user."""
+    """Returns the environment of a task's main process as ``NAME=value`` entries.
+
+    The runtime adds a default for HOME later, because it is the runtime that resolves the user.
+    """
     spec = task.spec.container
     variables = {"PATH": DEFAULT_PATH, "HOSTNAME": task_hostname(task, node)}
     if spec.tty:

@@ -1,4 +1,4 @@
-"""Prepares a sidecar for the network namespace of its running target."""
+"""Prepares a sidecar to join the network namespace of its target, a task of its pod that is already running."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_runtime.child.stage import COPIED_FILES_BYTES
 
-#: From linux/if_tun.h, and the device number of /dev/net/tun.
+#: The ioctl number from linux/if_tun.h, and the device number of /dev/net/tun.
 _TUNSETPERSIST = 0x400454CB
 _TUN = os.makedev(10, 200)
-#: The process has exited, or its descriptor is closed or has no device.
+#: The errors which mean that the process has exited, or that its descriptor is closed or has no tun device.
 _NO_TUNNEL = (errno.ESRCH, errno.EBADF, errno.EBADFD)
 
 
 def join_target(task: Task, addresses: Sequence[str], directory: Path, target_pid: int) -> None:
-    """Gives a sidecar the name servers and hosts that its target has now, and makes the target's tunnels last.
+    """Copies the target's current /etc/resolv.conf and /etc/hosts for a sidecar that is about to start.
 
-    Its own host name resolves to the pod's `addresses`.
+    The target is the task whose network namespace the sidecar joins. The sidecar's own host name is added to the hosts
+    file, and resolves to the pod's `addresses`. The target's tun devices are also made persistent; see `keep_tunnels`.
 
     Raises:
-        TaskFailure: the target's files cannot be read, or a tunnel cannot be kept.
+        TaskFailure: the target's files cannot be read, or a tun device cannot be made persistent.
     """
     if not addresses:
         addresses = [OWN_NAME_ADDRESS]
@@ -46,33 +47,39 @@ def join_target(task: Task, addresses: Sequence[str], directory: Path, target_pi
                 target_pid, f"/etc/{name}", COPIED_FILES_BYTES // 4, resolve=RESOLVE_NO_SYMLINKS
             )
         except OSError as error:
-            _namespace_of(task, target_pid)  # The files go when the target exits.
+            # The files also disappear when the target exits. In that case, this raises a clearer error.
+            _namespace_of(task, target_pid)
             raise TaskFailure(f"{what}: {error.strerror}", types.FAILURE_REASON_NETWORK) from error
         (directory / name).write_bytes(content + suffix)
     keep_tunnels(task, target_pid)
 
 
 def keep_tunnels(task: Task, target_pid: int) -> None:
-    """Makes the tun devices in a namespace persistent, so that their routes outlive the process that reads them.
+    """Makes the tun devices in the network namespace of a sidecar's target persistent, so that no traffic leaks.
 
-    The kernel removes them some 25 ms before it reports that process's exit. Until then, traffic would take eth0.
+    When a process such as a VPN client exits, the kernel removes its tun devices and their routes about 25 ms before it
+    reports the exit. During that time, traffic would leave through eth0.
 
     Raises:
-        TaskFailure: the target has exited, or the kernel refuses.
+        TaskFailure: the target has exited, or the kernel refuses to make a device persistent.
     """
     namespace = _namespace_of(task, target_pid)
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has exited
+        with suppress(OSError):  # The process may have exited.
             if (process / "ns/net").readlink() != namespace:
                 continue
             for descriptor in (process / "fd").iterdir():
-                with suppress(OSError):  # it was closed
+                with suppress(OSError):  # The descriptor may have been closed.
                     if descriptor.readlink().name == "tun":
                         _persist(task, int(process.name), int(descriptor.name))
 
 
 def _namespace_of(task: Task, target_pid: int) -> Path:
-    """Returns the name of the target's network namespace. Raises TaskFailure if the target has exited."""
+    """Returns the identity, "net:[INODE]", of the network namespace of a sidecar's target.
+
+    Raises:
+        TaskFailure: the target has exited.
+    """
     try:
         return Path(f"/proc/{target_pid}/ns/net").readlink()
     except OSError as error:

@@ -15,7 +15,9 @@ from orch_proto import types_pb2 as types
 
 
 class FileRenderer:
-    """Renders templates. A template refers to a secret or config by its file name in the task.
+    """Renders the contents of one task's secrets and configs, expanding those that are templates.
+
+    A template refers to another secret or config by the name of its file in the task.
 
     Args:
         task, node: provide the placeholder values.

@@ -17,7 +17,9 @@ from orch_runtime.config.mounts import IDMAP_OPTION
 
 
 def id_shift(task: objects.Task, *, by_default: bool) -> IdShift | None:
-    """Returns the IDs of the task's user namespace, or None if it shares the node's.
+    """Returns the range of host UIDs and GIDs for a task's user namespace, or None if it gets no such namespace.
+
+    `by_default` says whether a task gets a user namespace if its spec does not choose.
 
     Raises:
         TaskFailure: the task is privileged and asks for a user namespace.
@@ -34,7 +36,10 @@ def id_shift(task: objects.Task, *, by_default: bool) -> IdShift | None:
 
 
 def shift_files(paths: Iterable[Path], shift: IdShift) -> None:
-    """Changes the owners of a task's files to its ID range. Idempotent; tmpfs cannot be idmapped before Linux 6.3."""
+    """Changes the owners of a task's files to the matching host IDs in the range of its user namespace.
+
+    The call is idempotent. It is needed because the files are on a tmpfs, which cannot be idmapped before Linux 6.3.
+    """
     for path in paths:
         status = path.stat()
         if IdShift.containing(status.st_uid) != shift:
@@ -42,12 +47,15 @@ def shift_files(paths: Iterable[Path], shift: IdShift) -> None:
 
 
 def idmapped(mount: Mount, images: Collection[Path]) -> Mount:
-    """Marks a volume or bind as idmapped, unless it is one of the mounted `images`: an overlay cannot be idmapped."""
+    """Returns a volume or bind mount with the idmap option added, for a task that has a user namespace.
+
+    Other mounts are returned unchanged. So are the mounts of `images`, because an overlay cannot be idmapped.
+    """
     if mount.kind == "bind" and Path(mount.source) not in images:
         return replace(mount, options=(*mount.options, IDMAP_OPTION))
     return mount
 
 
 def add_namespace(config: ContainerConfig, shift: IdShift) -> None:
-    """Gives a container its user namespace."""
+    """Adds a user namespace with the ID range `shift` to a container's configuration."""
     config.user_namespace = {"first": shift.root, "size": RANGE_SIZE}

@@ -1,1 +1,1 @@
-"""The btrfs file system that holds the volumes with snapshots. See decision 108."""
+"""The pool: a node's btrfs file system for the volumes that need snapshots. See decision 108."""

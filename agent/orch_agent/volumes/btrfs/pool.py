@@ -1,11 +1,12 @@
-"""The node's pool: a directory on btrfs that holds subvolumes and their snapshots.
+"""The node's pool: a directory on btrfs that contains the subvolumes of volumes, and their snapshots.
 
-It is ``.pool`` among the volumes. That is a link into the file system that the operator has named, the mount point of
-``.pool.img``, or a plain directory if the volumes are on btrfs anyway. It contains:
+The pool is the entry ``.pool`` in the volumes' directory. That entry is a symlink into the file system that the
+operator has named, or the mount point of the loopback image ``.pool.img``, or a plain directory if the volumes'
+directory is itself on btrfs. The pool contains:
 
-- ``volumes/NAME.RANDOM``: the data of a volume, whose ``_data`` links to it
+- ``volumes/NAME.RANDOM``: the data of a volume, whose ``_data`` is a symlink to it
 - ``snapshots/VOLUME/ID``: a read-only snapshot
-- ``staging/RANDOM``: unfinished work, which the next start removes
+- ``staging/RANDOM``: unfinished work, which is removed when orchd next starts
 """
 
 from __future__ import annotations
@@ -46,29 +47,34 @@ _FREE_SPACE: Final = "free some space there (orch system df), or choose another 
 
 @dataclass(frozen=True, slots=True)
 class PoolOptions:
-    """The operator's choices."""
+    """The options of orchd that configure the node's btrfs pool."""
 
-    #: A directory on btrfs, in which a new pool is created.
+    #: A directory on btrfs in which a new pool is created (``--btrfs-dir``). With None, the pool is created in the
+    #: volumes' directory.
     directory: Path | None = None
-    #: A loopback image grows when it has less free space.
+    #: The free space to keep in the pool. A loopback image is enlarged when it has less.
     headroom_bytes: int = defaults.POOL_HEADROOM_BYTES
 
 
 class Pool:
-    """The pool of the volumes in `volumes_dir`. It is created on first use. All methods block, and are thread-safe."""
+    """The node's btrfs pool, which stores the subvolumes and snapshots of the volumes in `volumes_dir`.
+
+    The pool is created on first use. All methods block, and are thread-safe.
+    """
 
     def __init__(self, volumes_dir: Path, options: PoolOptions) -> None:
         self.path = volumes_dir / POOL
         #: Called from any thread after each attempt to use the pool, which may have created it.
         self.on_use: Callable[[], None] = lambda: None
-        #: Why the loopback image could not grow at the last attempt. Empty if it could, or need not.
+        #: Why the loopback image could not grow at the last attempt. Empty if it grew, or did not need to.
         self.growth_problem = ""
         self._options = options
         self._image = LoopbackImage(volumes_dir / LOOPBACK_IMAGE, self.path)
         self._lock = threading.RLock()
         self._growth_lock = threading.Lock()
         self._is_released = False
-        #: The `time.monotonic()` at which this process has added each snapshot that it has not deleted.
+        #: The `time.monotonic()` at which each snapshot was added, by path. Only for existing snapshots that this
+        #: process has added.
         self._added_s: dict[Path, float] = {}
         #: Why the pool could not be mounted at the last attempt.
         self._mount_problem = ""
@@ -80,11 +86,11 @@ class Pool:
         return self.is_file() or self.path.is_symlink() or (self.path / _VOLUMES).is_dir()
 
     def is_file(self) -> bool:
-        """Returns whether the pool is a file on a loop device."""
+        """Returns whether the pool is a loopback image: a btrfs file system in a file on a loop device."""
         return self._image.path.exists()
 
     def is_mounted(self) -> bool:
-        """Returns whether the pool's content is there."""
+        """Returns whether the pool's btrfs file system is mounted, so that its content is accessible."""
         return os.path.isdir(self.path / _VOLUMES) and subvolumes.is_btrfs(self.path)  # noqa: PTH112 -- never raises
 
     def problem(self) -> str:
@@ -98,7 +104,10 @@ class Pool:
         return ""
 
     def mount(self) -> bool:
-        """Mounts the pool if there is one, and returns whether its content is there."""
+        """Mounts the pool if it exists but is not mounted, and returns whether it is mounted now.
+
+        A failure to mount it is only logged.
+        """
         if self.is_mounted() or not self.exists():
             return self.is_mounted()
         with self._lock:
@@ -115,10 +124,10 @@ class Pool:
         return self.is_mounted()
 
     def prepare(self) -> None:
-        """Creates and mounts the pool if necessary.
+        """Makes the pool ready for use, by creating and mounting it if necessary.
 
         Raises:
-            VolumeError: the node cannot have one, or it is not mounted.
+            VolumeError: the node cannot have a pool, or the existing pool is not mounted or not usable.
         """
         with self._lock:
             self.mount()
@@ -136,7 +145,10 @@ class Pool:
                 self.on_use()
 
     def tidy(self) -> None:
-        """Removes unfinished work, and then the pool itself if it is empty. Nothing else may be using it."""
+        """Removes the leftovers in the pool's staging directory, and then the pool itself if it is empty.
+
+        Nothing else may be using the pool during the call.
+        """
         if not self.is_mounted():
             return
         try:
@@ -148,7 +160,10 @@ class Pool:
             log.warning("volumes.leftover_kept", path=str(self.path), reason=error)
 
     def release(self) -> None:
-        """Unmounts a loopback image for good, and removes its device. The data stays. Raises OSError."""
+        """Unmounts the pool if it is a loopback image, and keeps this object from mounting it again.
+
+        The loop device is removed, but the data stays in the image file. Raises OSError on failure.
+        """
         with self._lock, self._growth_lock:
             self.tidy()
             self._is_released = True
@@ -166,7 +181,7 @@ class Pool:
             return
         if self.is_mounted():
             _require_safe_mount(self.path)
-            if os.statvfs(self.path).f_flag & os.ST_RDONLY:  # btrfs does that after an I/O error
+            if os.statvfs(self.path).f_flag & os.ST_RDONLY:  # btrfs makes itself read-only after an I/O error.
                 raise VolumeError("its pool has become read-only", "see dmesg there, fix the cause, and reboot")
             return
         if self.is_file():
@@ -177,9 +192,10 @@ class Pool:
 
     def _create(self) -> None:
         with suppress(FileNotFoundError):
-            self.path.rmdir()  # the mount point of a loopback image that is gone
+            self.path.rmdir()  # Remove the leftover mount point of a loopback image that is gone.
         if self._options.directory is not None:
-            # A node that is set up anew must leave the pool of its predecessor alone.
+            # The name is random, so that a node that is set up again does not touch the pool of its previous
+            # installation.
             directory = self._options.directory / f"orch-{secrets.token_hex(4)}"
             _lay_out(directory)
             self.path.symlink_to(directory)
@@ -199,7 +215,7 @@ class Pool:
         self._mount_problem = ""
 
     def _follow_directory(self) -> None:
-        """Finds the pool again after the operator has mounted its file system somewhere else."""
+        """Updates the pool's symlink after the operator has mounted the pool's file system at another path."""
         if self._options.directory is None:
             return
         moved = self._options.directory / self.path.readlink().name
@@ -232,15 +248,22 @@ class Pool:
     # ---- space -------------------------------------------------------------------------------------
 
     def free_bytes(self) -> int:
-        """Returns how much can be written before the pool has to grow. Raises OSError."""
+        """Returns how many bytes can be written to the pool before it has to grow. Raises OSError on failure."""
         return subvolumes.free_bytes(self.path)
 
     def reserve_bytes(self) -> int:
-        """Returns the free space that only tasks may use. Raises OSError."""
+        """Returns how much of the pool's free space is reserved for the writes of tasks, in bytes.
+
+        Volume transfers and received snapshots must leave this much free. Raises OSError on failure.
+        """
         return min(self._options.headroom_bytes // 2, shutil.disk_usage(self.path).total // 10)
 
     def grow(self, needed_bytes: int = 0) -> None:
-        """Enlarges a loopback image that would be left with too little free space, as far as the host allows."""
+        """Enlarges the pool's loopback image if too little space would be free after writing `needed_bytes`.
+
+        The image grows only as far as the host's disk allows. A failure is not raised, but stored in `growth_problem`.
+        Does nothing for a pool that is not a loopback image.
+        """
         if not self.is_file():
             return
         with self._growth_lock:
@@ -262,14 +285,14 @@ class Pool:
                 self.growth_problem = ""
 
     def reclaim(self) -> None:
-        """Has the kernel free the space of deleted subvolumes now, and not within the next half minute."""
+        """Makes the kernel free the space of deleted subvolumes now, instead of within the next half minute."""
         subvolumes.commit(self.path)
 
     def require_room(self, needed_bytes: int) -> None:
-        """Creates or enlarges the pool, so that it can take this much more.
+        """Ensures that the pool has room for `needed_bytes` more, creating or enlarging the pool if necessary.
 
         Raises:
-            NoSpace: that would leave too little for the tasks.
+            NoSpace: the data would not leave the free space that is reserved for tasks.
             VolumeError: the node cannot have a pool.
         """
         if not self.is_mounted():
@@ -290,9 +313,10 @@ class Pool:
     # ---- the data of volumes -----------------------------------------------------------------------
 
     def create_data(self, link: Path, volume: str, from_snapshot: str = "") -> None:
-        """Creates a subvolume, empty or from a snapshot of `volume`, and a link to it in a volume's directory.
+        """Creates a subvolume for a volume's data, and a symlink to it at `link`, in the volume's directory.
 
-        The link is on disk first and goes last, so a crash leaves no subvolume that nothing refers to.
+        The subvolume is empty, or a writable copy of the volume's snapshot `from_snapshot`. The symlink is written to
+        disk first and is removed last, so a crash never leaves a subvolume that nothing refers to.
 
         Raises:
             VolumeError: the node cannot have a pool, or lacks the snapshot.
@@ -315,7 +339,10 @@ class Pool:
             files.sync_tree(data)
 
     def data_of(self, link: Path) -> Path | None:
-        """Returns the subvolume that `create_data` has made for a link, or None if the path is something else."""
+        """Returns the path of the subvolume to which a volume's `_data` symlink points.
+
+        Returns None if `link` is not a symlink that `create_data` has made.
+        """
         try:
             target = link.readlink()
         except OSError:
@@ -323,10 +350,10 @@ class Pool:
         return self.path / _VOLUMES / target.name if target.parent == Path("..", POOL, _VOLUMES) else None
 
     def remove_data(self, link: Path) -> None:
-        """Deletes the subvolume of a link, if it has one.
+        """Deletes the subvolume to which a volume's `_data` symlink points. Does nothing for a plain directory.
 
         Raises:
-            VolumeError: the pool is not mounted. The link must stay for a later attempt.
+            VolumeError: the pool is not mounted. The caller must keep the symlink for a later attempt.
         """
         data = self.data_of(link)
         if data is None or not self.exists():
@@ -349,14 +376,16 @@ class Pool:
         return _names(self._snapshots_of(volume))
 
     def volumes_with_snapshots(self) -> list[str]:
-        """Returns the sorted names of the volumes that have a snapshot here."""
+        """Returns the sorted names of the volumes that have at least one snapshot in this pool."""
         return [volume for volume in _names(self.path / _SNAPSHOTS) if self.snapshots(volume)]
 
     def add_snapshot(self, source: Path, volume: str, snapshot_id: str) -> None:
-        """Keeps a read-only snapshot of a subvolume, on disk. Raises OSError.
+        """Takes a read-only snapshot of the subvolume `source`, and stores it as a snapshot of `volume`.
 
-        That is also the way out of `incoming`, because a read-only subvolume cannot move to another directory.
-        The snapshot of a received subvolume counts as received, too.
+        The snapshot is on disk when this returns. Raises OSError on failure.
+
+        This is also how a received subvolume leaves the `incoming` directory, because a read-only subvolume cannot be
+        moved to another directory. btrfs treats the snapshot of a received subvolume as received, too.
         """
         path = self.snapshot_path(volume, snapshot_id)
         self._added_s[path] = time.monotonic()
@@ -368,20 +397,23 @@ class Pool:
             subvolumes.snapshot(source, path, read_only=True)
 
     def snapshot_age_s(self, volume: str, snapshot_id: str) -> float:
-        """Returns how long ago a snapshot was added. That is infinite for one of an earlier orchd."""
+        """Returns how many seconds ago a snapshot was added, or infinity if that was before orchd last started."""
         return time.monotonic() - self._added_s.get(self.snapshot_path(volume, snapshot_id), -math.inf)
 
     def delete_snapshot(self, volume: str, snapshot_id: str) -> None:
-        """Deletes a snapshot, unless it is being sent. Raises OSError."""
+        """Deletes a volume's snapshot from the pool, unless ``btrfs send`` is reading it.
+
+        Does nothing if the snapshot does not exist. Raises OSError on other failures.
+        """
         self._added_s.pop(self.snapshot_path(volume, snapshot_id), None)
         with suppress(PermissionError, FileNotFoundError):
             subvolumes.remove(self.snapshot_path(volume, snapshot_id))
-        with suppress(OSError):  # some are left
+        with suppress(OSError):  # The directory stays if the volume has other snapshots.
             self._snapshots_of(volume).rmdir()
 
     @contextmanager
     def incoming(self) -> Iterator[Path]:
-        """Yields an empty directory in the pool, and then removes it with all subvolumes in it.
+        """Yields an empty staging directory in the pool, and removes it with all its subvolumes after the block.
 
         Raises:
             VolumeError: the node cannot have a pool.
@@ -411,7 +443,7 @@ def _require_safe_mount(path: Path) -> None:
 
 def _lay_out(directory: Path) -> None:
     directory.mkdir(exist_ok=True)
-    directory.chmod(0o700)  # tasks can leave setuid programs and device nodes here
+    directory.chmod(0o700)  # Keep other users out, because tasks can leave setuid executables and device nodes here.
     for name in (_STAGING, _SNAPSHOTS, _VOLUMES):
         (directory / name).mkdir(exist_ok=True)
     files.sync_tree(directory)

@@ -1,7 +1,8 @@
-"""A helper process that runs ``btrfs receive`` on a stream from a node that may be hostile.
+"""A helper process that runs ``btrfs receive`` in a sandbox, on a stream from a node that may be hostile.
 
-That program trusts its stream: it follows any path, and clones from any subvolume whose UUID it is given. It looks
-those up by their paths, so here it gets a root with only the host's programs, a staging directory and the parent.
+``btrfs receive`` trusts its stream: it follows any path, and clones from any subvolume whose UUID it is given. It opens
+those subvolumes by their paths. So the helper gives it a private root that contains only the host's executables, a
+staging directory and the parent snapshot.
 """
 
 from __future__ import annotations
@@ -26,42 +27,43 @@ from orch_kernel import KernelError, private_root, process
 from orch_proto import defaults
 from orch_support.helper_protocol import AgentChannel, Done, HelperError, Message, serve
 
-#: How much the helper may write for each `Granted`.
+#: How much the helper may write to the pool for each `Granted` message from the agent.
 ROOM_BYTES: Final = 32 * defaults.MIB
 _POOL: Final = Path("/pool")
 _WINDOW_BYTES: Final = 8 * defaults.MIB
 _ERRORS_BYTES: Final = 500
 
-#: The metadata that a command without data is assumed to need.
+#: The pool space that a stream command without data is assumed to need for its metadata.
 _COMMAND_COST_BYTES: Final = 4096
 
 
 class Receive(Message, frozen=True):
-    """The request to receive the compressed stream on standard input into the directory `staging`."""
+    """Asks the helper to receive the compressed btrfs stream on standard input into the directory `staging`."""
 
     program: str
     capabilities: int
     staging: str
-    #: Empty for a full stream.
+    #: The path of the parent snapshot, on which an incremental stream is based. Empty for a full stream.
     parent: str
-    #: The parent's path within the subvolume that contains the pool.
+    #: The parent snapshot's path, relative to the subvolume that contains the pool.
     parent_in_subvolume: str
 
 
 class NeedsRoom(Message, frozen=True):
-    """Asks for `Granted`."""
+    """The helper's request for more space in the pool. It waits for the agent's `Granted` before it writes more."""
 
     done_bytes: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Granted(Message, frozen=True):
-    """The pool has room for another `ROOM_BYTES`."""
+    """The agent's answer to `NeedsRoom`: the pool has room for another `ROOM_BYTES`."""
 
 
 def _confine(request: Receive) -> None:
     sources = {_POOL: Path(request.staging)}
     if request.parent:
-        # The subvolume is read-only itself. Unlike a readable directory, a writable one has no usable device nodes.
+        # Mounting the parent as writable is safe, because the subvolume itself is read-only. Unlike a readable
+        # directory of the private root, a writable one has no usable device nodes.
         sources[_POOL / request.parent_in_subvolume] = Path(request.parent)
     readable = {Path(request.program).parent, *map(Path, PROGRAM_FILES)}
     private_root.enter(writable=sources.keys(), readable=readable, hidden=(), sources=sources)
@@ -103,7 +105,8 @@ def _receive(request: Receive, agent: AgentChannel) -> None:
     ) as program:
         assert program.stdin is not None
         try:
-            with suppress(BrokenPipeError), program.stdin as pipe:  # it has failed, and says why
+            # A broken pipe means that btrfs receive has failed, and its error is reported below.
+            with suppress(BrokenPipeError), program.stdin as pipe:
                 _enlarge(pipe.fileno())
                 _pass_on(request, pipe.write, agent)
         except BaseException:

@@ -1,4 +1,4 @@
-"""Checks whether a host can have a pool. It loads no module and starts no program."""
+"""Checks whether a host meets the requirements for a btrfs pool, without loading a module or running a command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,13 @@ PROGRAM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/
 
 
 def require_btrfs(*, needs_file: bool) -> None:
-    """Raises `VolumeError` if the host lacks something. The reason speaks of the node as "it"."""
+    """Checks that the host can have a btrfs pool: it needs real root, btrfs in the kernel, and btrfs-progs.
+
+    With `needs_file`, the pool will be a loopback image, so the host also needs loop devices.
+
+    Raises:
+        VolumeError: something is missing. The error's reason refers to the node as "it".
+    """
     if os.geteuid() != 0 or in_user_namespace():
         raise VolumeError("it runs without root", "use a node whose orchd runs as root")
     if not _kernel_has_btrfs():

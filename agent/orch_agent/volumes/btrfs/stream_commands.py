@@ -1,4 +1,4 @@
-"""Splits a stream of ``btrfs send`` into its commands, and corrects what ``btrfs receive`` would get wrong."""
+"""Splits a ``btrfs send`` stream into its commands, and works around how ``btrfs receive`` handles default ACLs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Final
 
 from orch_support.helper_protocol import HelperError
 
-# The framing of version 1, from btrfs-progs' "Send stream format". Later versions can allocate space without data.
+# The framing of version 1, from btrfs-progs' "Send stream format". Later versions are refused, because they can
+# allocate space without sending data.
 _START: Final = b"btrfs-stream\0" + struct.pack("<I", 1)
 _COMMAND: Final = struct.Struct("<IH4x")  # length, type, checksum
 _COMMAND_BYTES_MAX: Final = 64 * 1024
@@ -27,10 +28,10 @@ DEFAULT_ACL: Final = "system.posix_acl_default"
 
 
 def commands(read: Callable[[int], bytes]) -> Iterator[bytes]:
-    """Yields the start of a stream and then each command, if it creates one subvolume and is complete.
+    """Validates the framing of a ``btrfs send`` stream, and yields the stream's header and then each command.
 
     Raises:
-        HelperError: it does not.
+        HelperError: the stream is incomplete, is not version 1, or does not create exactly one subvolume.
     """
 
     def exactly(size_bytes: int) -> bytes:
@@ -55,24 +56,24 @@ def commands(read: Callable[[int], bytes]) -> Iterator[bytes]:
 
 
 def refused(why: str) -> HelperError:
-    """Returns the error for a stream that cannot be used."""
+    """Returns the error to raise for a btrfs stream that cannot be received, with `why` as its reason."""
     advice = "the next attempt sends the whole volume; if that fails too, see dmesg on both nodes"
     return HelperError("INVALID_ARGUMENT", f"the snapshot was refused: {why}", advice)
 
 
 def with_default_acl_last(stream: Iterator[bytes], inherited: bytes | None) -> Iterator[bytes]:
-    """Yields the result of `commands`, changed so that the top directory gets its default ACL only at the end.
+    """Rewrites a btrfs stream so that the subvolume's top directory gets its default ACL only at the end.
 
-    ``btrfs receive`` creates every file in that directory, and then renames it. Each would inherit the ACL, and so be
-    open to users who cannot read the original.
+    ``btrfs receive`` creates every file in the top directory, and then renames the file into place. Each file would
+    inherit the default ACL, and so be open to users who cannot read the original.
 
     Args:
-        stream: the result of `commands`.
-        inherited: the ACL of the parent snapshot's top directory, or None.
+        stream: the header and commands, as `commands` yields them.
+        inherited: the default ACL of the parent snapshot's top directory, or None.
     """
     target = {_PATH: b"", _XATTR_NAME: DEFAULT_ACL.encode()}
-    yield next(stream)  # the start
-    yield next(stream)  # the new subvolume
+    yield next(stream)  # the stream's header
+    yield next(stream)  # the command that creates the subvolume
     last = None
     if inherited is not None:
         yield _command(_REMOVE_XATTR, target)

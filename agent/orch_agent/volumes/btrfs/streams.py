@@ -1,4 +1,4 @@
-"""Turns a snapshot into a compressed stream of ``btrfs send``, and such a stream into a snapshot."""
+"""Sends and receives the snapshots of the node's pool as zstd-compressed ``btrfs send`` streams."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from orch_runtime.capabilities import capability_mask
 from orch_support.cancellation import first_error_group
 from orch_support.helper_protocol import Done
 
-#: Those for files, and CAP_SYS_ADMIN, without which the kernel does not look up the parent.
+#: The capabilities of ``btrfs receive``: those needed to create any file, and CAP_SYS_ADMIN, without which the kernel
+#: does not look up the parent snapshot.
 _CAPABILITIES: Final = (
     "CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID", "CAP_MKNOD", "CAP_SETFCAP", "CAP_SYS_ADMIN",
 )  # fmt: skip
@@ -39,7 +40,9 @@ _ERRORS_BYTES: Final = 500
 
 
 async def send(pool: Pool, snapshot: VolumeSnapshot, write: Callable[[bytes], Awaitable[None]]) -> None:
-    """Passes the stream of a snapshot to `write`.
+    """Runs ``btrfs send`` on a snapshot in the pool, and passes the compressed output to `write` in chunks.
+
+    The stream is incremental if the snapshot names a parent.
 
     Raises:
         VolumeError: btrfs cannot read the snapshot or its parent.
@@ -47,7 +50,7 @@ async def send(pool: Pool, snapshot: VolumeSnapshot, write: Callable[[bytes], Aw
     arguments = await asyncio.to_thread(_send_command, pool, snapshot)
     output, program_end = os.pipe()
     source = os.fdopen(output, "rb", buffering=0)
-    # The default executor is too small for reads that wait for a disk.
+    # Use a dedicated thread, because the default executor is too small for reads that wait for a disk.
     thread = ThreadPoolExecutor(1, thread_name_prefix="btrfs-send")
     try:
         try:
@@ -84,17 +87,19 @@ async def receive(
     read: Callable[[], Awaitable[bytes]],
     report: Callable[[int], Awaitable[None]],
 ) -> None:
-    """Adds a snapshot to the pool, complete and on disk, or leaves the pool as it was.
+    """Receives a compressed ``btrfs send`` stream from another node, and adds it to the pool as a snapshot.
+
+    Either the snapshot is complete and on disk afterwards, or the pool is left as it was.
 
     Args:
-        pool: this node's.
-        snapshot: its name and parent. The stream can change and read nothing else.
+        pool: this node's pool.
+        snapshot: names the new snapshot and its parent. The stream cannot change or read anything else.
         read: returns the next part of the stream, and b"" at its end. It is then called once more, and may raise.
-        report: receives the number of bytes that have been written.
+        report: receives the number of bytes that have been written so far.
 
     Raises:
-        NoSpace: the pool has no room for it.
-        RelayFailed, VolumeError: the stream is damaged, or is not that of this snapshot.
+        NoSpace: the pool has no room for the snapshot.
+        RelayFailed, VolumeError: the stream is damaged, or belongs to another snapshot.
     """
     cleanup = ExitStack()
     try:
@@ -134,7 +139,7 @@ def _receive_request(pool: Pool, snapshot: VolumeSnapshot, staging: Path) -> Rec
 
 async def _feed(read: Callable[[], Awaitable[bytes]], pipe: asyncio.StreamWriter) -> None:
     idle_s = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
-    with suppress(BrokenPipeError, ConnectionResetError):  # the helper reports why
+    with suppress(BrokenPipeError, ConnectionResetError):  # If the helper has exited, it reports the reason itself.
         while data := await read():
             pipe.write(data)
             try:
@@ -143,7 +148,7 @@ async def _feed(read: Callable[[], Awaitable[bytes]], pipe: asyncio.StreamWriter
             except TimeoutError:
                 raise VolumeError(f"btrfs receive has read nothing for {idle_s:g} s", "check the disk") from None
         pipe.close()
-        await read()  # a stream can make the program wait for ever, so a caller that hangs up must be noticed
+        await read()  # Keep reading, to notice if the caller hangs up: a stream can make btrfs receive wait for ever.
 
 
 async def _grant_room(pool: Pool, helper: HelperProcess, report: Callable[[int], Awaitable[None]]) -> None:
@@ -157,7 +162,11 @@ async def _grant_room(pool: Pool, helper: HelperProcess, report: Callable[[int],
 
 
 async def _watch_room(pool: Pool) -> NoReturn:
-    """Covers what the helper cannot count: one short command can clone a file with a million extents."""
+    """Checks the pool's free space periodically while a snapshot is received, and raises `NoSpace` if it runs out.
+
+    The helper's count of the stream's bytes is not enough, because one short command can clone a file with a million
+    extents.
+    """
     while True:
         await asyncio.sleep(_ROOM_CHECK_S)
         await asyncio.to_thread(pool.require_room, 0)

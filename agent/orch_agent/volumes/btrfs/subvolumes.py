@@ -1,6 +1,7 @@
-"""The ioctls of btrfs, from include/uapi/linux/btrfs.h. No program has to start while tasks are frozen.
+"""Creates, snapshots and deletes btrfs subvolumes with the ioctls from include/uapi/linux/btrfs.h.
 
-All functions block, and raise OSError.
+Using ioctls means that no btrfs command has to be started while tasks are frozen for a snapshot. All functions block,
+and raise OSError on failure.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _VOLUME_ARGUMENTS_V2: Final = struct.Struct("=q8xQ32x4040s")  # descriptor, flag
 _READ_ONLY: Final = 1 << 1
 _BY_ID: Final = 1 << 4
 
-#: The tree; the ranges of objects, offsets, transactions and types; the number of items.
+#: The key of a tree search: the tree; the ranges of objects, offsets, transactions and types; the number of items.
 _SEARCH_KEY: Final = struct.Struct("=QQQQQQQIII36x")
 _SEARCH_HEADER: Final = struct.Struct("=16xQ4xI")  # offset, length
 _ROOT_TREE: Final = 1
@@ -50,7 +51,7 @@ _ANY: Final = 2**64 - 1
 class _Subvolume(NamedTuple):
     id: int
     name: bytes
-    #: The directory that has that name, in the subvolume around it.
+    #: The inode of the directory that contains this subvolume, within the enclosing subvolume.
     directory_inode: int = 0
 
 
@@ -68,7 +69,10 @@ def is_subvolume(path: Path) -> bool:
 
 
 def path_in_subvolume(directory: Path) -> str:
-    """Returns a directory's path from the top of its subvolume, which need not be mounted. It ends with a slash."""
+    """Returns a directory's path relative to the top of its btrfs subvolume, with a trailing slash.
+
+    The top of the subvolume need not be mounted.
+    """
     with opened_directory(directory) as descriptor:
         return os.fsdecode(_directory_path(descriptor, 0, os.fstat(descriptor).st_ino))
 
@@ -87,15 +91,19 @@ def snapshot(source: Path, path: Path, *, read_only: bool) -> None:
 
 
 def nested_name(path: Path) -> str:
-    """Returns the name of a subvolume inside a subvolume, or an empty string."""
+    """Returns the name of one subvolume that is nested in the subvolume at `path`, or "" if there is none."""
     with opened_directory(path) as subvolume:
         child = _first_child(subvolume, _id_of(subvolume))
     return child.name.decode(errors="replace") if child else ""
 
 
 def remove(path: Path) -> None:
-    """Removes whatever is at a path on btrfs, with all subvolumes in it. The kernel frees their space later."""
-    waiting = [path]  # a stream can nest directories deeper than Python's stack
+    """Recursively removes a file, directory or subvolume on btrfs, including all subvolumes inside it.
+
+    The kernel frees the space of the subvolumes later.
+    """
+    # Avoid recursion, because a received stream can nest directories deeper than Python's stack allows.
+    waiting = [path]
     while waiting:
         path = waiting[-1]
         if path.is_symlink() or not path.is_dir():
@@ -111,7 +119,10 @@ def remove(path: Path) -> None:
 
 
 def lets_anyone_delete(path: Path) -> bool:
-    """Returns whether a path is on a file system on which root in any container can delete every subvolume."""
+    """Returns whether the btrfs file system at a path is mounted with ``user_subvol_rm_allowed``.
+
+    With that option, root in any container can delete every subvolume.
+    """
     with opened_directory(path) as directory:
         details = Path(f"/proc/self/fdinfo/{directory}").read_text()
     mount_id = details.partition("mnt_id:")[2].split()[0].encode()
@@ -120,13 +131,16 @@ def lets_anyone_delete(path: Path) -> bool:
 
 
 def free_bytes(path: Path) -> int:
-    """Returns how much more can be written. df(1) overlooks data that is still in memory, which can be gigabytes."""
+    """Returns how many more bytes can be written to the btrfs file system at `path`.
+
+    Unlike df(1), this accounts for written data that is still in memory, which can be gigabytes.
+    """
     info = bytearray(1024)
     with opened_directory(path) as directory:
         fcntl.ioctl(directory, _FS_INFO, info)
         data = Path("/sys/fs/btrfs", str(uuid.UUID(bytes=bytes(info[16:32]))), "allocation/data")
         taken = 0
-        with suppress(FileNotFoundError):  # a container may have no sysfs
+        with suppress(FileNotFoundError):  # If orchd runs in a container, there may be no sysfs.
             taken = sum(int((data / name).read_bytes()) for name in ("bytes_may_use", "bytes_reserved", "bytes_pinned"))
         found = os.statvfs(directory)
     return max(found.f_bavail * found.f_frsize - taken, 0)
@@ -145,7 +159,7 @@ def fill_device(path: Path) -> None:
 
 
 def _delete(path: Path) -> None:
-    """Deletes a subvolume. A task may have created others in it, which go first."""
+    """Deletes a subvolume, after deleting any subvolumes that a task has created inside it."""
     with opened_directory(path) as top:
         waiting = [_Subvolume(_id_of(top), b".")]
         with opened_directory(path.parent) as parent:
@@ -159,13 +173,16 @@ def _delete(path: Path) -> None:
                 except OSError as error:
                     if error.errno != errno.EROFS or len(waiting) == 1:
                         raise
-                    _make_writable(top, waiting[:-1])  # a task has made the one around it read-only
+                    _make_writable(top, waiting[:-1])  # A task has made the enclosing subvolume read-only.
                     fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
                 waiting.pop()
 
 
 def _make_writable(top: int, nested: Sequence[_Subvolume]) -> None:
-    """Clears the flags of the last of some subvolumes, each of which is inside the previous one."""
+    """Clears the read-only flag of the innermost subvolume in `nested`.
+
+    Each subvolume in `nested` is inside the previous one, and `top` is a descriptor of the first.
+    """
     descriptor = os.dup(top)
     try:
         for outer, inner in pairwise(nested):
@@ -178,7 +195,10 @@ def _make_writable(top: int, nested: Sequence[_Subvolume]) -> None:
 
 
 def _directory_path(file_system: int, subvolume_id: int, inode: int) -> bytes:
-    """Returns a directory's path from the top of its subvolume. The ID 0 stands for that of the descriptor."""
+    """Returns the path of the directory with an inode number, relative to the top of its subvolume.
+
+    `file_system` is any descriptor on the file system. A `subvolume_id` of 0 means that descriptor's subvolume.
+    """
     arguments = bytearray(struct.pack("=QQ4080x", subvolume_id, inode))
     fcntl.ioctl(file_system, _INO_LOOKUP, arguments)
     return bytes(arguments[16:]).partition(b"\0")[0]
@@ -191,7 +211,10 @@ def _id_of(subvolume: int) -> int:
 
 
 def _first_child(file_system: int, subvolume_id: int) -> _Subvolume | None:
-    """Returns a subvolume directly inside another. It reads no directory."""
+    """Returns one of the subvolumes directly inside the given subvolume, or None if there is none.
+
+    It searches btrfs's root tree, so no directory has to be read.
+    """
     arguments = bytearray(4096)
     _SEARCH_KEY.pack_into(
         arguments, 0, _ROOT_TREE, subvolume_id, subvolume_id, 0, _ANY, 0, _ANY, _ROOT_REF, _ROOT_REF, 1
