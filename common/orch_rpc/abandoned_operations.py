@@ -1,8 +1,8 @@
-"""Makes grpcio free the memory of operations that fail or are cancelled.
+"""Works around a memory leak in grpcio, which does not free operations that fail or are cancelled.
 
-Every read and write of `grpc.aio` goes through the coroutine ``execute_batch``. It starts the operations, awaits a
-future, and then frees their memory, but not if that future raises. So each client that hangs up causes a leak.
-Decision 77 has the figures.
+Every read and write of `grpc.aio` goes through the coroutine ``execute_batch``. The coroutine starts the operations,
+awaits a future, and then frees their memory, but skips that last step if the future raises. So each client that
+disconnects leaks memory. Decision 77 has the figures.
 """
 
 from __future__ import annotations
@@ -18,20 +18,27 @@ import grpc
 from orch_support import loggers
 
 _log = loggers.get("rpc")
-#: The last version whose private coroutine is known to work this way.
+#: The newest grpcio version (major, minor) whose private ``execute_batch`` is known to work as described above.
 _LAST_VERSION: Final = (1, 86)
 _GRPC_NAMES: Final = vars(import_module("grpc._cython.cygrpc"))
 _grpc_execute_batch: Final[Any] = _GRPC_NAMES.get("execute_batch")
 
 
 def free_abandoned_operations() -> None:
-    """Wraps grpcio's ``execute_batch`` for the whole process, unless grpcio is newer than this module."""
+    """Installs the fix for the memory leak by wrapping grpcio's ``execute_batch`` for the whole process.
+
+    Does nothing if grpcio is newer than `_LAST_VERSION`, because its private code may have changed.
+    """
     if tuple(map(int, grpc.__version__.split(".")[:2])) <= _LAST_VERSION:
         _GRPC_NAMES["execute_batch"] = _execute_batch
 
 
 class _Completion:
-    """Replaces the future. It always lets grpcio's coroutine run to its end, and reports to `outcome` instead."""
+    """A substitute for the future that grpcio's ``execute_batch`` awaits.
+
+    Unlike a real future, it never raises into the coroutine, which therefore always reaches its clean-up code. The
+    result or error is delivered through the future `outcome` instead.
+    """
 
     def __init__(self, batch: Coroutine[None, None, None], outcome: asyncio.Future[None]) -> None:
         self._batch = batch
@@ -64,7 +71,8 @@ class _Completion:
 async def _execute_batch(call: object, operations: object, loop: asyncio.AbstractEventLoop) -> None:
     batch = _grpc_execute_batch(call, operations, loop)
     outcome = loop.create_future()
-    # Up to its only `await`, the coroutine asks the loop for one future. Nothing else runs on the loop meanwhile.
+    # Before its only `await`, grpcio's coroutine creates exactly one future, and gets a `_Completion` instead.
+    # Overriding `create_future` is safe because nothing else runs on the loop meanwhile.
     vars(loop)["create_future"] = partial(_Completion, batch, outcome)
     try:
         batch.send(None)
@@ -73,4 +81,5 @@ async def _execute_batch(call: object, operations: object, loop: asyncio.Abstrac
     try:
         await outcome
     finally:
-        del outcome  # its exception refers to this frame, which holds the call and its message
+        # Breaks a reference cycle: the future's exception refers to this frame, which holds the call and its message.
+        del outcome

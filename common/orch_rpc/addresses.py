@@ -20,7 +20,7 @@ _LAST_PORT: Final = 65_535
 class Address:
     """The network address of a manager."""
 
-    #: An IPv4 or IPv6 address without brackets, or a name.
+    #: An IPv4 address, an IPv6 address without brackets, or a host name.
     host: str
     #: The mutual TLS port.
     port: int = defaults.MANAGER_PORT
@@ -77,12 +77,12 @@ def parse_address(text: str, what: str = "the manager address") -> Address:
 
 
 def _split(text: str) -> tuple[str, str]:
-    """Returns the host and the port. Both are empty if the text is malformed."""
+    """Splits ``HOST[:PORT]`` into (host, port). The port is "" if absent, and both are "" for malformed text."""
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
         is_well_formed = closed and (not rest or rest.startswith(":"))
         return (host, rest[1:]) if is_well_formed else ("", "")
-    if text.count(":") > 1:  # an IPv6 address needs brackets to have a port
+    if text.count(":") > 1:  # a bare IPv6 address, which can only have a port if it is in brackets
         return text, ""
     host, separator, port = text.partition(":")
     return (host, port) if port or not separator else ("", "")

@@ -1,4 +1,7 @@
-"""Audit entries and where a process sends them. See docs/reference/audit.md."""
+"""Defines the entries of the audit log, and passes them to this process's audit sink.
+
+The default sink is the process's ordinary log, and `recording_to` installs another. See docs/reference/audit.md.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +19,17 @@ from orch_rpc.errors import Denial, OrchError
 from orch_support import loggers
 
 _log = loggers.get("audit")
-#: The method in the records of builds that were requested on a node's own socket.
+#: The method name in the audit entries of image builds that were requested on a node's own Unix socket.
 LOCAL_BUILD: Final = "Node/Build"
-#: Join tokens, unlock keys, passwords in mount options, and credentials in URLs.
+#: Matches the secrets to redact: join tokens, unlock keys, passwords in mount options, and credentials in URLs.
 _CREDENTIALS: Final = re.compile(r"\bORCH[A-Z]{3}-\d-\S+|\bpass(?:word|wd)?2?=\S+|(?<=://)[^/\s]+(?=@)")
 
 
 @dataclass(frozen=True, slots=True)
 class AuditEntry:
-    """Something that a caller did or tried to do."""
+    """One entry of the audit log: who did or tried to do what, and with which outcome."""
 
-    #: For example "Control/ApplyStack".
+    #: The gRPC service and method, for example "Control/ApplyStack".
     method: str
     caller: Caller
     action: AuditAction
@@ -34,13 +37,13 @@ class AuditEntry:
     outcome: str
     #: Why the call was denied, or None if it was allowed.
     denial: Denial | None = None
-    #: The privileges that the call granted or, if it was denied, lacked.
+    #: The privileges (such as a bind mount) that the call granted or, if the call was denied, that the caller lacked.
     privileges: tuple[str, ...] = ()
     duration_s: float = 0.0
 
 
 def entry_for(method: str, caller: Caller, action: AuditAction, error: BaseException | None) -> AuditEntry:
-    """Returns the entry for a call that ended with `error`, or successfully if that is None."""
+    """Returns the audit entry for a call that ended with `error`, or that succeeded if `error` is None."""
     if isinstance(error, OrchError):
         return AuditEntry(method, caller, action, error.code.name, error.denial)
     if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
@@ -49,7 +52,7 @@ def entry_for(method: str, caller: Caller, action: AuditAction, error: BaseExcep
 
 
 def write_audit_line(entry: AuditEntry) -> None:
-    """Writes an entry to the ordinary log of the process."""
+    """Writes an audit entry to the process's ordinary log, as a warning unless the call started or succeeded."""
     write = _log.info if entry.outcome in ("OK", "STARTED") else _log.warning
     write(
         "call",
@@ -70,7 +73,7 @@ _sinks: Final[list[Callable[[AuditEntry], None]]] = [write_audit_line]
 
 @contextmanager
 def recording_to(sink: Callable[[AuditEntry], None]) -> Iterator[None]:
-    """Sends the entries of this process to `sink` instead of the ordinary log."""
+    """Sends this process's audit entries to `sink` instead of the ordinary log, for the duration of the block."""
     _sinks.append(sink)
     try:
         yield
@@ -79,7 +82,10 @@ def recording_to(sink: Callable[[AuditEntry], None]) -> Iterator[None]:
 
 
 def record(entry: AuditEntry) -> None:
-    """Records an entry. Text that a caller can choose is shortened, made printable and stripped of credentials."""
+    """Sanitises an audit entry and passes it to the current sink.
+
+    Text that a caller can influence is truncated, made printable and stripped of credentials.
+    """
     action = AuditAction(*map(_clean, astuple(entry.action)))
     privileges = tuple(map(_clean, entry.privileges[: defaults.AUDIT_PRIVILEGES]))
     if more := len(entry.privileges) - len(privileges):
@@ -88,9 +94,10 @@ def record(entry: AuditEntry) -> None:
 
 
 def record_refusal(method: str, caller: Caller, action: AuditAction, denial: Denial) -> None:
-    """Records a refusal that does not end a call. Managers limit the rate, so a flood is safe.
+    """Writes an audit entry for a refusal that does not end a call with a denial.
 
-    A call that ends with an error that has a `denial` is recorded automatically.
+    A call that ends with an error that has a `denial` is recorded automatically, and does not need this function.
+    Managers rate-limit these entries, so it is safe to call during a flood of requests.
 
     Args:
         method: a fixed name for what was tried, such as "Dispatcher/Attach".

@@ -1,6 +1,7 @@
-"""Says what a request does in the words that people use, such as "drain node-2", for the audit log.
+"""Turns API requests into readable descriptions for the audit log, such as "drain node-2".
 
-A description quotes names and counts only. Commands, paths in containers, labels and other values may hold secrets.
+Most functions here are a `Describer` for one method, and `method_access.py` assigns them to the methods. A description
+quotes only names and counts, because commands, paths in containers, labels and other values may contain secrets.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 
 @dataclass(frozen=True, slots=True)
 class AuditAction:
-    """What a caller did or tried to do."""
+    """The audit log's description of what a caller did or tried to do, and to which object."""
 
-    #: For example "scale shop_web to 3".
+    #: The action in words, for example "scale shop_web to 3".
     text: str
     #: The kind and name of the object, such as "service shop_web".
     subject: str = ""
@@ -32,12 +33,13 @@ class AuditAction:
     object_id: str = ""
 
 
-#: Returns the stored object of a kind that a reference names, or None.
+#: A function that looks up a stored object by its kind and a reference (a name or ID), and returns it or None.
 Finder = Callable[[types.ObjectKind.ValueType, str], Any]
-#: Describes a request, or the first message of a stream. The table in `method_access.py` names one for each method.
+#: A function that turns a request, or the first message of a stream, into an `AuditAction`. The table in
+#: `method_access.py` names one for each method.
 Describer = Callable[[Any, Finder], AuditAction]
 
-#: How many services the description of one request names.
+#: The maximum number of services or volumes that the description of one request lists by name.
 _MOST_NAMES: Final = 10
 _AVAILABILITY_VERBS: Final = {
     specs.NODE_AVAILABILITY_ACTIVE: "activate",
@@ -77,7 +79,7 @@ _TASK_CALLS: Final = {
     "processes": "list the processes of",
     "logs": "read the logs of",
 }
-#: The templates are filled in with the call's message.
+#: The description of each kind of call to a node, as a template in which {0} is the call's message.
 _NODE_CALLS: Final = {
     "disk_usage": "show the disk usage",
     "image_build": "build image {0.name}",
@@ -110,33 +112,37 @@ _NODE_CALLS: Final = {
 
 
 def find_nothing(_kind: types.ObjectKind.ValueType, _reference: str) -> None:
-    """The `Finder` of a server that stores no objects."""
+    """Always returns None. This is the `Finder` for a server that stores no objects."""
 
 
 def kind_name(kind: types.ObjectKind.ValueType) -> str:
-    """Returns the word for a kind of object, also for one that this version does not know."""
+    """Returns the word for a kind of object, such as "service", or "kind N" if this version does not know it."""
     return enum_word(types.ObjectKind, kind) if kind in types.ObjectKind.values() else f"kind {kind}"
 
 
 def transfer_name(transfer: control.VolumeTransfer) -> str:
-    """Returns the kind of a volume transfer, also for one that this version does not know."""
+    """Returns the word for a volume transfer's kind, such as "move", or "transfer" if it is unset or unknown."""
     kinds = control.VolumeTransfer.Kind
     return enum_word(kinds, transfer.kind) if transfer.kind and transfer.kind in kinds.values() else "transfer"
 
 
 def transfer_verb(transfer: control.VolumeTransfer) -> str:
-    """Returns the verb for a volume transfer."""
+    """Returns the verb for a volume transfer's kind, such as "move" or "fail over"."""
     return "fail over" if transfer.kind == transfer.KIND_FAILOVER else transfer_name(transfer)
 
 
 def node_action(text: str, node: Node) -> AuditAction:
-    """Returns an action on a node. Its name replaces ``{}`` in the text."""
+    """Returns the audit action for an operation on a node. The node's name replaces ``{}`` in `text`."""
     name = _name(node) or node.id
     return AuditAction(text.format(name), f"node {name}", node.id)
 
 
 def task_action(start: control.ExecStart, task: Task | None = None, hostname: str = "") -> AuditAction:
-    """Describes a call to a task. Without `task`, it names the target as the caller wrote it."""
+    """Returns the audit action for an exec, attach, copy or similar call to a task's container.
+
+    If the task has been looked up, the action names `task` and the `hostname` of its node. Otherwise it names the
+    target as the caller wrote it.
+    """
     call = start.task_call
     kind = call.WhichOneof("call") or "exec"
     verb = _TASK_CALLS.get(kind, kind.replace("_", " "))
@@ -155,7 +161,7 @@ def task_action(start: control.ExecStart, task: Task | None = None, hostname: st
 
 
 def node_call_action(call: Any, hostname: str, node_id: str = "") -> AuditAction:
-    """Describes a `NodeCall`, or a `RelayCall` about images."""
+    """Returns the audit action for a `NodeCall`, or a `RelayCall` about images, that is sent to `hostname`."""
     kind = call.WhichOneof("call")
     text = _NODE_CALLS[kind].format(getattr(call, kind)) if kind in _NODE_CALLS else "send a request"
     if kind == "image_build" and (pushed := [*call.image_build.pushes, *call.image_build.caches]):
@@ -164,7 +170,10 @@ def node_call_action(call: Any, hostname: str, node_id: str = "") -> AuditAction
 
 
 def from_template(template: str, request: Any) -> AuditAction:
-    """Fills in a text such as "remove [stack {0.name}]". The square brackets mark the subject."""
+    """Returns an audit action by filling in a template such as "remove [stack {0.name}]" from the request.
+
+    The part in square brackets becomes the action's subject, and the brackets are dropped from the text.
+    """
     subject = template.partition("[")[2].partition("]")[0]
     text = template.replace("[", "").replace("]", "")
     return AuditAction(text.format(request).strip(), subject.format(request).strip())
@@ -187,12 +196,12 @@ def _on_object(verb: str, kind: types.ObjectKind.ValueType, reference: str, item
 
 
 def get(request: control.GetRequest, find: Finder) -> AuditAction:
-    """Describes the inspection of an object."""
+    """Describes a request to read one object for the audit log, such as "inspect service web"."""
     return _on_object("inspect", request.kind, request.reference, find(request.kind, request.reference))
 
 
 def create(request: control.CreateRequest, _find: Finder) -> AuditAction:
-    """Describes the creation of an object."""
+    """Describes a request to create an object for the audit log, such as "create network backend"."""
     kind = request.spec.WhichOneof("spec")
     if kind is None:
         return AuditAction("create an object")
@@ -202,7 +211,7 @@ def create(request: control.CreateRequest, _find: Finder) -> AuditAction:
 
 
 def remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
-    """Describes the removal of an object."""
+    """Describes a request to remove an object for the audit log, such as "remove service web"."""
     verb = "remove the container of" if request.container_only else "remove"
     if request.volumes:
         verb += " the anonymous volumes and"
@@ -212,7 +221,7 @@ def remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
 
 
 def apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
-    """Describes a stack's deploy or rollback."""
+    """Describes a stack's deploy or rollback for the audit log, such as "deploy stack shop"."""
     subject = f"stack {request.spec.name}"
     number = request.rollback.to_release
     if not request.HasField("rollback"):
@@ -223,7 +232,7 @@ def apply(request: control.ApplyStackRequest, _find: Finder) -> AuditAction:
 
 
 def update(request: control.UpdateRequest, find: Finder) -> AuditAction:
-    """Describes an update by what it changes, such as "drain node-2"."""
+    """Describes an update request for the audit log by what it changes, such as "drain node-2"."""
     item = find(request.kind, request.id)
     verb = UpdateVerb.of(request)
     plain = _on_object(_UPDATE_VERBS[verb], request.kind, request.id, item)
@@ -272,7 +281,7 @@ def _service_change(old: specs.ServiceSpec, new: specs.ServiceSpec) -> str:
 
 
 def scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
-    """Describes new replica counts."""
+    """Describes a request to scale services for the audit log, such as "scale shop_web to 3"."""
     scales = request.scales[:_MOST_NAMES]
     found = [find(types.OBJECT_KIND_SERVICE, each.service) for each in scales]
     names = [each.service if item is None else _name(item) for each, item in zip(scales, found, strict=True)]
@@ -286,7 +295,7 @@ def scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
 
 
 def stop_or_start_stack(request: control.SetStackStoppedRequest, _find: Finder) -> AuditAction:
-    """Describes the stop or start of a stack, or of some of its services."""
+    """Describes a request to stop or start a stack, or some of its services, for the audit log."""
     stack = f"stack {request.name}"
     names = request.services[:_MOST_NAMES]
     if more := len(request.services) - len(names):
@@ -296,14 +305,14 @@ def stop_or_start_stack(request: control.SetStackStoppedRequest, _find: Finder) 
 
 
 def rebalance(request: control.RebalanceRequest, _find: Finder) -> AuditAction:
-    """Describes a rebalance or its dry run."""
+    """Describes a request to rebalance services, or its dry run, for the audit log."""
     subject = ", ".join(request.targets[:_MOST_NAMES])
     action = AuditAction(f"rebalance {subject or 'all services'}", subject)
     return _planned(action) if request.dry_run else action
 
 
 def set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
-    """Describes what changes about a team."""
+    """Describes a request to create or change a team for the audit log, listing the changed permissions."""
     old, new = request.previous, request.team
     subject = f"team {request.team.name}"
     changes = []
@@ -315,7 +324,7 @@ def set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
             changes += [f"remove {item}" for item in sorted(before - after)]
         elif name == "ports":
             changes.append("set its ports")
-    # A limit of 0 differs from none.
+    # Presence is compared as well as the value, because a limit of 0 is not the same as no limit.
     if (old.HasField("tasks"), old.tasks) != (new.HasField("tasks"), new.tasks):
         changes.append("set its tasks")
     if (old.HasField("memory_bytes"), old.memory_bytes) != (new.HasField("memory_bytes"), new.memory_bytes):
@@ -327,7 +336,7 @@ def set_team(request: control.SetTeamRequest, _find: Finder) -> AuditAction:
 
 
 def logs(request: control.LogsRequest, _find: Finder) -> AuditAction:
-    """Describes a request for logs."""
+    """Describes a request to read logs for the audit log, such as "read the logs of stack shop"."""
     subject = f"stack {request.stack}" if request.stack else ", ".join(request.targets[:_MOST_NAMES])
     return AuditAction(f"read the logs of {subject or 'tasks'}", subject)
 
@@ -340,7 +349,7 @@ def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditActi
 
 
 def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> AuditAction:
-    """Describes an export, import, move, restore or failover of volumes."""
+    """Describes an export, import, move, restore or failover of volumes for the audit log."""
     start = request.start
     if start.kind == start.KIND_EVACUATE:
         return AuditAction(f"move the volumes of {start.source}", f"node {start.source}")
@@ -360,7 +369,7 @@ def transfer_volume(request: control.TransferVolumeRequest, _find: Finder) -> Au
 
 
 def on_named_node(text: str) -> Describer:
-    """Returns the describer for requests with the field `node_id`."""
+    """Returns a `Describer` for requests that name a node in `node_id`. Its name replaces ``{}`` in `text`."""
 
     def describer(request: Any, find: Finder) -> AuditAction:
         return node_action(text, find(types.OBJECT_KIND_NODE, request.node_id) or Node(id=request.node_id))
@@ -369,14 +378,14 @@ def on_named_node(text: str) -> Describer:
 
 
 def add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> AuditAction:
-    """Describes a new user, with the role and team."""
+    """Describes a request for a user's certificate for the audit log, with the user's role and team."""
     role = enum_word(ca.UserRole, request.role) if request.role in ca.UserRole.values() else "unknown"
     scope = f" in team {request.team}" if request.team else ""
     return AuditAction(f"add user {request.user} with the role {role}{scope}", f"user {request.user}")
 
 
 def join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
-    """Describes a request that shows or rotates the join tokens."""
+    """Describes a request to show or rotate the join tokens for the audit log."""
     rotated = " and ".join(role for role in ("worker", "manager") if getattr(request, f"rotate_{role}"))
     return AuditAction(f"rotate the {rotated} join token" if rotated else "show the join tokens")
 
@@ -386,13 +395,14 @@ def _planned(action: AuditAction) -> AuditAction:
 
 
 def migrate(request: control.MigrateRequest, _find: Finder) -> AuditAction:
-    """Describes a migration by its target."""
-    endpoints = ",".join(each.rpartition("@")[2] for each in request.datastore.endpoints)  # without passwords
+    """Describes a migration to another datastore for the audit log, naming the new datastore's endpoints."""
+    # strips any user and password
+    endpoints = ",".join(each.rpartition("@")[2] for each in request.datastore.endpoints)
     return AuditAction(f"migrate the state to {endpoints or 'the embedded datastore'}")
 
 
 def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAction:
-    """Describes the removal of a registry login."""
+    """Describes the removal of a stored registry login for the audit log, naming its registry and owner."""
     kind = request.WhichOneof("owner")
     subject = f"registry {request.registry}"
     owner = f"{kind} {getattr(request, kind)}" if kind else "the cluster"
@@ -400,10 +410,15 @@ def remove_login(request: control.RemoveLoginRequest, _find: Finder) -> AuditAct
 
 
 def on_receiver(verb: str, unnamed: str) -> Describer:
-    """Returns the describer for requests about a receiver. `unnamed` is the fallback if they give no name."""
+    """Returns a `Describer` for requests about a notification receiver.
+
+    The description is `verb` followed by the receiver's name, or by `unnamed` if the request has no name that is safe
+    to log.
+    """
 
     def describer(request: Any, _find: Finder) -> AuditAction:
-        is_name = request.name and "/" not in request.name  # users also give the URL here, which is a secret
+        # Users may give the receiver's URL instead of its name, and the URL is a secret.
+        is_name = request.name and "/" not in request.name
         subject = f"notification receiver {request.name}" if is_name else ""
         return AuditAction(f"{verb} {subject or unnamed}", subject)
 
@@ -411,17 +426,20 @@ def on_receiver(verb: str, unnamed: str) -> Describer:
 
 
 def set_backup_target(request: SetBackupTargetRequest, _find: Finder) -> AuditAction:
-    """Describes a change of the target. A URL that is refused may contain a password."""
+    """Describes a request to set or remove the backup target for the audit log.
+
+    The target's URL is left out, because a URL that is about to be refused may contain a password.
+    """
     return AuditAction("set the backup target" if request.HasField("target") else "remove the backup target")
 
 
 def get_backup_target(request: GetBackupTargetRequest, _find: Finder) -> AuditAction:
-    """Describes a request for the target or its key."""
+    """Describes a request to show the backup target or its recovery key for the audit log."""
     return AuditAction("show the recovery key" if request.with_key else "show the backup target")
 
 
 def on_backups(verb: str) -> Describer:
-    """Returns the describer for requests that select volumes to back up or check."""
+    """Returns a `Describer` for requests to back up or check volumes: `verb`, followed by the volumes' names."""
 
     def describer(request: BackupSelection, _find: Finder) -> AuditAction:
         subject = ", ".join(f"volume {name}" for name in request.volumes[:_MOST_NAMES])
@@ -431,67 +449,67 @@ def on_backups(verb: str) -> Describer:
 
 
 def list_objects(request: control.ListRequest, _find: Finder) -> AuditAction:
-    """Describes a list of one kind of object."""
+    """Describes a request to list objects for the audit log, such as "list services"."""
     return AuditAction(f"list {kind_name(request.kind) if request.kind else 'object'}s")
 
 
 def plan_scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
-    """Describes the dry run of `scale`."""
+    """Describes a dry run of scaling for the audit log, such as "plan to scale shop_web to 3"."""
     return _planned(scale(request, find))
 
 
 def plan_update(request: control.UpdateRequest, find: Finder) -> AuditAction:
-    """Describes the dry run of `update`."""
+    """Describes a dry run of an update for the audit log, such as "plan to drain node-2"."""
     return _planned(update(request, find))
 
 
 def plan_stop_or_start(request: control.SetStackStoppedRequest, find: Finder) -> AuditAction:
-    """Describes the dry run of `stop_or_start_stack`."""
+    """Describes a dry run of stopping or starting a stack for the audit log, such as "plan to stop stack shop"."""
     return _planned(stop_or_start_stack(request, find))
 
 
 def plan_removal(request: control.RemoveRequest, find: Finder) -> AuditAction:
-    """Describes the dry run of `remove`."""
+    """Describes a dry run of a removal for the audit log, such as "plan to remove service web"."""
     return _planned(remove(request, find))
 
 
 def plan_restore(request: control.TransferVolumeRequest, find: Finder) -> AuditAction:
-    """Describes the dry run of `transfer_volume`."""
+    """Describes a dry run of a volume transfer for the audit log, such as "plan to restore volume data"."""
     return _planned(transfer_volume(request, find))
 
 
 def report_refusal(request: control.ReportRefusalRequest, _find: Finder) -> AuditAction:
-    """Describes a refusal in the client's own words."""
+    """Describes a refusal that a client reports to the audit log, using the text that the client sent."""
     return AuditAction(request.action or "report a refusal")
 
 
 def unlock_key(request: control.UnlockKeyRequest, _find: Finder) -> AuditAction:
-    """Describes a change to autolock."""
+    """Describes a request to turn autolock on or off, or to rotate the unlock key, for the audit log."""
     return AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "change autolock"))
 
 
 def call_nodes(request: control.CallNodesRequest, find: Finder) -> AuditAction:
-    """Describes a short request to nodes."""
+    """Describes a `NodeCall` to one node or all nodes for the audit log, such as "list images on node-2"."""
     return _on_node(request.call, request.node, find, "all nodes")
 
 
 def enter_task(request: control.ExecRequest, _find: Finder) -> AuditAction:
-    """Describes a call to a task that has not been looked up yet."""
+    """Describes an exec, attach, copy or similar call for the audit log, before its task has been looked up."""
     return task_action(request.start)
 
 
 def send_to_node(request: control.SendToNodeRequest, find: Finder) -> AuditAction:
-    """Describes an operation on images."""
+    """Describes a streamed image operation for the audit log, such as "pull image nginx on node-2"."""
     return _on_node(request.start.call, request.start.node, find, "this node")
 
 
 def node_certificate(request: ca.IssueNodeCertificateRequest, _find: Finder) -> AuditAction:
-    """Describes a join or a renewal."""
+    """Describes a node's request for a certificate for the audit log: a join if it has a token, else a renewal."""
     return AuditAction(
         f"join {request.hostname or 'a node'} with a token" if request.token else "renew a node's certificate"
     )
 
 
 def sign_in_code(request: ca.IssueSignInCodeRequest, _find: Finder) -> AuditAction:
-    """Describes a request for a sign-in code."""
+    """Describes a request for a code to sign in to the web UI for the audit log."""
     return AuditAction(f"get a sign-in code for {request.user or 'the web UI'}")

@@ -1,4 +1,7 @@
-"""Identifies the caller from its certificate, the Unix socket, or the metadata of a forwarded call."""
+"""Identifies the caller of a gRPC call from its certificate, the Unix socket, or a forwarded call's metadata.
+
+`authorization.py` then decides what that caller may do.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from orch_rpc.errors import Denial, OrchError, PermissionDenied, Unauthenticated
 
 _MAX_FORWARDED_BYTES: Final = 1024
 _MAX_LOGIN_BYTES: Final = 64
-_KNOWN_CERTIFICATES: Final = 1024  # cached to avoid parsing on every call
+_KNOWN_CERTIFICATES: Final = 1024  # the size of the cache that avoids parsing a certificate on every call
 _TLS_VERSION: Final = b"TLSv1.3"
 _NODE_KINDS: Final = {CertificateRole.MANAGER: CallerKind.MANAGER, CertificateRole.WORKER: CallerKind.WORKER}
 
@@ -60,7 +63,7 @@ def caller_of(context: Any) -> Caller:
 
 
 def web_ui_address(address: str) -> str:
-    """Returns the address that the audit log shows for a call from the web UI."""
+    """Returns a client's address with the suffix "(web UI)", which marks the web UI's calls in the audit log."""
     return f"{address} (web UI)"
 
 
@@ -79,7 +82,7 @@ def _acting_user(values: list[bytes], peer: Caller) -> Caller:
 
 
 def peer_of(context: Any) -> Caller:
-    """Returns who is at the other end of the connection, ignoring any forwarded caller.
+    """Returns the identity at the other end of a call's connection, ignoring any forwarded caller.
 
     Raises:
         Unauthenticated: the connection has no valid identity.
@@ -103,7 +106,7 @@ def _identity_of(context: Any) -> Caller:
 
 @lru_cache(maxsize=_KNOWN_CERTIFICATES)
 def certificate_caller(certificate_pem: bytes) -> Caller:
-    """Returns the holder of a certificate that the handshake has already verified.
+    """Returns the node or user that a certificate identifies. The TLS handshake must have verified it already.
 
     Raises:
         Unauthenticated: the certificate belongs to neither a node nor a user.
@@ -126,7 +129,11 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
 
 
 def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
-    """Parses the caller from the metadata of a forwarded call."""
+    """Parses the JSON metadata that names the original caller of a forwarded call, or the user to act as.
+
+    Raises:
+        PermissionDenied: the metadata is repeated, too large or malformed.
+    """
     refused = PermissionDenied("cannot accept the call", f"{manager} forwarded a call with invalid caller metadata")
     if len(values) != 1 or len(values[0]) > _MAX_FORWARDED_BYTES:
         raise refused

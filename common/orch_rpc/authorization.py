@@ -1,9 +1,10 @@
-"""The interceptor that enforces the table of methods (`method_access.py`) and audits every write.
+"""The gRPC interceptor that checks each call against the access table (`method_access.py`) and audits writes.
 
-It also parses the requests, so that no other code sees one that exceeds a limit (`request_parsing.py`).
+The interceptor also parses the requests, so that no other code sees a request that exceeds the request limits
+(`request_parsing.py`).
 
 Handlers get the authenticated caller from `current_call()`. `Call.require_node` stops a node from acting as another
-node, and `Call.action` and `Call.privileges` complete the audit record.
+node, and a handler can set `Call.action` and `Call.privileges` to add details to the audit entry.
 """
 
 from __future__ import annotations
@@ -47,15 +48,16 @@ from orch_support.clock import now_unix_ms
 
 @dataclass(slots=True)
 class Call:
-    """An RPC that is being handled."""
+    """The RPC that is being handled, with its authenticated caller. Handlers get it from `current_call()`."""
 
-    #: For example "Control/ApplyStack".
+    #: The gRPC service and method, for example "Control/ApplyStack".
     method: str
     #: The original caller, even if the call was forwarded.
     caller: Caller
-    #: What the call does, for the audit log. A handler sets it if it knows more than the request says.
+    #: What the call does, for the audit log. By default it is derived from the request, and a handler may set a more
+    #: precise description.
     action: AuditAction | None = None
-    #: For the audit log: the privileges that the call grants or, if it is denied, lacks.
+    #: For the audit log: the privileges that the call grants or, if the call is denied, that the caller lacks.
     privileges: tuple[str, ...] = ()
 
     def require_node(self, node_id: str) -> None:
@@ -76,12 +78,15 @@ class Call:
 
 
 _current: ContextVar[Call | None] = ContextVar("orch-call", default=None)
-#: How long to wait for the first request of a denied stream.
+#: How long to wait for the first message of a streaming call that is about to be denied.
 _FIRST_REQUEST_TIMEOUT_S: Final = 2.0
 
 
 def current_call() -> Call:
-    """Returns the current call. Outside a call, or without the interceptor, its caller is anonymous."""
+    """Returns the RPC that the current asyncio task is handling.
+
+    Outside an RPC, or on a server without the `Authorization` interceptor, returns a call with an anonymous caller.
+    """
     return _current.get() or Call("", ANONYMOUS)
 
 
@@ -91,9 +96,14 @@ def calling_as(caller: Caller, method: str = "") -> None:
 
 
 class ServerPolicy:
-    """What only a server knows about its callers. This base knows of no node, revocation, team or object."""
+    """The hooks through which `Authorization` consults a server's state, such as revocations and teams.
 
-    #: Certificates from other clusters are rejected, regardless of their issuer. Empty accepts any cluster.
+    Managers subclass this. The defaults are for a server without cluster state: no node is removed or demoted, no
+    certificate is revoked, no object is found, and every request from a team member is denied.
+    """
+
+    #: The ID of the server's cluster. Certificates that name another cluster are rejected, whoever issued them. Empty
+    #: accepts any cluster.
     cluster_id = ""
 
     def is_removed(self, _node_id: str, /) -> bool:
@@ -105,17 +115,20 @@ class ServerPolicy:
         return False
 
     def check_certificate(self, caller: Caller) -> None:
-        """Raises Unauthenticated if the caller's certificate is revoked or its root is retired."""
+        """Raises Unauthenticated if the caller's certificate is revoked or was issued by a retired root CA."""
 
     async def admit_certificate(self, caller: Caller) -> None:
-        """Works like `check_certificate`, but first brings the state up to date if the certificate is unknown."""
+        """Raises Unauthenticated if the caller's certificate is revoked or was issued by a retired root CA.
+
+        Unlike `check_certificate`, this first brings the server's state up to date if the certificate is unknown.
+        """
 
     def resolve_team(self, caller: Caller) -> str:
-        """Returns the name of the team that a caller states. Raises OrchError if there is no such team."""
+        """Returns the name of the existing team that `caller.team` refers to. Raises OrchError if there is none."""
         return caller.team
 
     def check_scope(self, caller: Caller, method: str, request: Any, /) -> None:
-        """Raises PermissionDenied if a request, or any message of a stream, reaches outside the caller's team."""
+        """Raises PermissionDenied if a request or stream message refers to anything outside the caller's team."""
         raise PermissionDenied(
             cannot(method, request), f"{caller} is limited to a team", "ask an admin", denial=Denial.SCOPE
         )
@@ -125,19 +138,19 @@ class ServerPolicy:
         return None
 
     async def run_lookups(self, function: Callable[[], None]) -> None:
-        """Runs a function that calls `check_scope` or `find`."""
+        """Runs a function that calls `check_scope` or `find`. A manager uses a thread, as lookups can be slow."""
         function()
 
     def audit(self, entry: AuditEntry) -> None:
-        """Receives an audit entry."""
+        """Writes an entry to the audit log."""
         record(entry)
 
 
 class Authorization(Interceptor):
-    """An interceptor that authorizes calls against the access table.
+    """A gRPC server interceptor that authenticates each call, checks it against the access table and audits it.
 
     Args:
-        policy: additional checks for this server.
+        policy: the checks that depend on this server's state, such as revocations and teams.
     """
 
     def __init__(self, policy: ServerPolicy | None = None) -> None:
@@ -148,7 +161,7 @@ class Authorization(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Wraps the handler that serves the call, if there is one."""
+        """Returns the method's handler wrapped in authorisation and auditing, or None for an unknown method."""
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
@@ -163,9 +176,9 @@ class Authorization(Interceptor):
 
 
 async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
-    """Returns the first request of a denied stream, or None if it does not arrive.
+    """Waits for the first message of a stream that is about to be denied. Returns None if none arrives in time.
 
-    If the call ends while the client is sending, gRPC reports "internal error" instead of the denial.
+    If the server ends the call while the client is still sending, gRPC reports "internal error" instead of the denial.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_FIRST_REQUEST_TIMEOUT_S):
@@ -174,7 +187,10 @@ async def wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
 
 
 def without_team(caller: Caller) -> PermissionDenied:
-    """Returns the error for a user with the role deploy but no team, or for a task that names a missing team."""
+    """Returns the error for a caller that has the role deploy but no team, or whose team does not exist.
+
+    The caller is a user, or a task that uses the Docker API.
+    """
     why = f"there is no team {caller.team}" if caller.team else "a user with the role deploy must belong to a team"
     advice = f"ask an admin to run: orch user renew {caller.id} --team TEAM"
     if caller.id.startswith("task:"):
@@ -193,7 +209,10 @@ def _require_member(caller: Caller, allowed: Callers) -> None:
 
 
 class _CheckedStream:
-    """Wraps both the request iterator and the context of a stream, so that every message is parsed and checked."""
+    """A proxy for a stream's request iterator and its gRPC context, which parses and authorises every message.
+
+    A handler can read messages through either object, so both must be wrapped.
+    """
 
     def __init__(self, requests: AsyncIterator[Any], context: Any, admit: Callable[[bytes], Awaitable[Any]]) -> None:
         self._requests = requests
@@ -216,7 +235,7 @@ class _CheckedStream:
 
 
 class _Guard:
-    """A wrapper that authorizes and audits one call."""
+    """Wraps a gRPC handler for one call: authorises the caller and its requests, and writes the audit entry."""
 
     def __init__(
         self,
@@ -236,12 +255,13 @@ class _Guard:
         self._has_started = False
         self._started_s = time.monotonic()
         self._denial: OrchError | None = None
-        #: The request, or the first message of a stream. Empty until one has been found to be within its limits.
+        #: The request, or the first message of a stream. It is an empty message until a request has been parsed and
+        #: found to be within the request limits.
         self._request: Any = request_type()
         self._has_request = False
 
     async def single(self, request: Any, context: Any) -> Any:
-        """Runs a handler that is a coroutine."""
+        """Authorises a call, runs its handler (a coroutine) and audits the outcome."""
         call, request = await self._admit(request, context)
         try:
             with self._ending_on_revocation(call.caller):
@@ -254,7 +274,7 @@ class _Guard:
         return response
 
     async def stream(self, request: Any, context: Any) -> AsyncIterator[Any]:
-        """Runs a handler that is an asynchronous generator."""
+        """Authorises a call, yields the responses of its handler (an async generator) and audits the outcome."""
         call, request = await self._admit(request, context)
         responses = self._behaviour(*self._arguments(call, request, context))
         try:
@@ -277,7 +297,10 @@ class _Guard:
 
     @contextlib.contextmanager
     def _ending_on_revocation(self, caller: Caller) -> Iterator[None]:
-        """Interrupts the handler when a user's certificate expires or is revoked, even if no message flows."""
+        """Cancels the block if the calling user's certificate expires or is revoked, and raises the reason.
+
+        A background task polls the certificate, so even an idle stream is ended.
+        """
         task = asyncio.current_task()
         if task is None or caller.kind is not CallerKind.USER or not caller.serial:
             yield
@@ -302,12 +325,15 @@ class _Guard:
             watching.cancel()
 
     def _raise_denial(self) -> None:
-        """Fails the call if one of its messages was denied, even if the handler has caught that error."""
+        """Raises the error with which the call was denied while it ran, if any, even if the handler caught it."""
         if self._denial is not None:
             raise self._denial
 
     def _arguments(self, call: Call, request: Any, context: Any) -> tuple[Any, Any]:
-        """Returns the handler's arguments. A stream of requests is wrapped."""
+        """Returns the (request, context) to pass to the handler.
+
+        If the client streams its requests, both are a `_CheckedStream`, which parses and authorises each message.
+        """
         if not self._many_requests:
             return request, context
 
@@ -332,7 +358,12 @@ class _Guard:
         return stream, stream
 
     async def _admit(self, data: Any, context: Any) -> tuple[Call, Any]:
-        """Authorizes the caller and the request, and sets the current call. Returns it with the parsed request."""
+        """Authorises the caller and the request, and sets `current_call()`. A denial is audited and raised.
+
+        Returns:
+            The call and its parsed request. A stream of requests is returned unread, and is checked message by message
+            later.
+        """
         call = Call(self._method.name, ANONYMOUS)
         _current.set(call)
         try:
@@ -340,7 +371,7 @@ class _Guard:
         except OrchError as error:
             self._is_audited = True  # denied reads are audited too
             try:
-                # The request is read only so that the record can name its object.
+                # The request is read only so that the audit entry can name the object that it refers to.
                 with contextlib.suppress(InvalidArgument):
                     first = await wait_for_first_request(data) if self._many_requests else data
                     self._request = await self._parse(first or b"")
@@ -356,7 +387,8 @@ class _Guard:
                 self._is_audited = self._method.is_write(request)
             if self._is_audited or call.caller.user_role is UserRole.DEPLOY:
                 await self._policy.run_lookups(partial(self._describe_and_check, call))
-                self._check_caller(call.caller)  # it may have been removed while the call waited for its turn
+                # The caller may have been revoked while the call waited for the lookups.
+                self._check_caller(call.caller)
             else:
                 self._check_request(call.caller, request)
         except OrchError as error:
@@ -365,9 +397,13 @@ class _Guard:
         return call, request
 
     async def _admit_caller(self, call: Call, context: Any) -> None:
-        """Checks who calls. `call.caller` follows each step, so that the audit record of a denial names the culprit."""
+        """Identifies the caller, and checks that its certificate is valid and its role may call the method.
+
+        `call.caller` is updated after each step, so that the audit entry of a denial names the identity that was
+        denied.
+        """
         peer = peer_of(context)
-        call.caller = peer  # in case it tries to impersonate someone
+        call.caller = peer  # If the next line detects an impersonation, the audit entry must name the real peer.
         call.caller = caller_of(context)
         if not self._method.long_lived:
             await self._policy.admit_certificate(peer)
@@ -388,7 +424,10 @@ class _Guard:
         self._check_request(call.caller, self._request)
 
     def _check_caller(self, caller: Caller) -> None:
-        """Rejects foreign, expired and revoked certificates, and those of demoted managers."""
+        """Raises if the caller's certificate is from another cluster, expired or revoked.
+
+        Also rejects a call that was made or forwarded by a removed node or a demoted manager.
+        """
         policy = self._policy
         what = f"cannot accept calls from {caller}"
         has_both_ids = caller.cluster_id and policy.cluster_id
@@ -418,11 +457,14 @@ class _Guard:
         # Raft checks its own membership, and a follower may not know about a promotion yet.
         needs_manager_role = manager_id and not self._method.name.startswith("Raft/")
         if needs_manager_role and policy.is_demoted(manager_id):
-            # Nothing has changed, so the client can safely retry with another manager.
+            # The call has changed nothing, so the client can safely retry with another manager.
             raise Unavailable(what, f"node {manager_id} is no longer a manager", "try another manager")
 
     def _check_request(self, caller: Caller, request: Any) -> None:
-        """Checks a request, or one message of a stream, against the table and the caller's scope."""
+        """Checks that the caller may send this kind of request, and that it stays within the caller's team.
+
+        For a stream, this is called for each message.
+        """
         variants = self._method.variants
         if variants is not None:
             _require_member(caller, variants(request))
@@ -430,11 +472,16 @@ class _Guard:
             self._policy.check_scope(caller, self._method.name, request)
 
     def _observe(self, call: Call, output: RelayOutput) -> None:
-        """Records a relayed call when it starts, since it may last for hours, and when the node reports its outcome."""
+        """Audits a call that is relayed to a node, based on one message of the node's output.
+
+        The first message writes a STARTED entry, because the call may last for hours. The node's result or error writes
+        the final entry.
+        """
         kind = output.WhichOneof("output")
         if kind in ("result", "error"):
             self._audit(call, from_call_error(output.error.code, output.error.message) if kind == "error" else None)
-            self._is_audited = False  # the client may now hang up, which is not a cancellation
+            # The outcome is recorded. If the client now disconnects, that must not be audited as a cancellation.
+            self._is_audited = False
         elif self._is_audited and not self._has_started:
             self._has_started = True
             self._policy.audit(AuditEntry(call.method, call.caller, self._action(call), "STARTED"))

@@ -1,4 +1,8 @@
-"""The backup file format: a magic string, then the parts that a manager sent, each with a four-byte length prefix."""
+"""Reads and writes the file that `orch backup save` creates, a backup of the cluster's state.
+
+The file consists of a magic string and the `BackupPart` messages that a manager sent, each with a four-byte length
+prefix.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ _ADVICE: Final = "use a complete file created by orch backup save"
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A complete, verified backup."""
+    """The contents of a backup file of the cluster's state, after its size and digest have been verified."""
 
     #: The backup's metadata.
     header: control.BackupHeader
@@ -31,7 +35,10 @@ class Backup:
 
 
 def write_part(stream: BinaryIO, part: control.BackupPart) -> None:
-    """Appends a part, preceded by the magic string if it is the header. The stream may be a pipe."""
+    """Appends one length-prefixed part to a backup file, preceded by the magic string if it is the header.
+
+    The stream may be a pipe.
+    """
     if part.HasField("header"):
         stream.write(MAGIC)
     data = part.SerializeToString()
@@ -39,7 +46,7 @@ def write_part(stream: BinaryIO, part: control.BackupPart) -> None:
 
 
 def read_backup(stream: BinaryIO) -> Backup:
-    """Reads and verifies a backup.
+    """Reads a backup file of the cluster's state, and verifies its format, size and digest.
 
     Raises:
         InvalidArgument: the file is not a backup, has an unsupported format, or is truncated or damaged.

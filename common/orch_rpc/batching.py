@@ -29,7 +29,10 @@ def by_size(
 
 
 def log_batches(lines: Iterable[LogLine]) -> Iterator[LogLines]:
-    """Groups lines in order. A batch ends with the line that takes it to `LOG_BATCH_BYTES`."""
+    """Groups log lines, in order, into `LogLines` messages.
+
+    A batch ends when it has `_BATCH_LINES` lines, or with the line that brings its size to `LOG_BATCH_BYTES` or more.
+    """
     batch: list[LogLine] = []
     size = 0
     for line in lines:

@@ -1,6 +1,6 @@
-"""Limits the number, rate and size of each peer's calls before their requests are parsed.
+"""The gRPC interceptor that limits the number, rate and size of each peer's calls before parsing requests.
 
-Managers and the local socket are exempt, so consensus and forwarded calls never compete with a flood.
+Managers and the local socket are exempt, so consensus traffic and forwarded calls never compete with a flood.
 """
 
 from __future__ import annotations
@@ -28,17 +28,18 @@ from orch_rpc.method_access import method_at
 from orch_rpc.rate_limit import RateLimit
 from orch_rpc.servers import Interceptor
 
-#: Slows down a client that retries in a loop.
+#: How long to wait before refusing a call that exceeds the rate limit. This slows down a client that retries in a loop.
 _REFUSAL_DELAY_S: Final = 0.5
-#: Workers open a relay for every exec, copy and log request, so these calls count less towards the rate limit.
+#: What a relay call costs under the rate limit, where other calls cost 1. It is low because workers open a relay for
+#: every exec, copy and log request.
 _RELAY_COST: Final = 0.02
-#: Limits apply before a request is parsed, so their errors cannot say what it asks for.
+#: The start of the error messages. It is generic, because the limits apply before the request is parsed.
 _REFUSED: Final = "cannot accept the request"
 
 
 @dataclass(slots=True)
 class _Usage:
-    """The open calls of one certificate or anonymous address."""
+    """The number of open calls, and the limit on concurrent uploads, of one certificate or anonymous address."""
 
     calls: int = 0
     uploads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(defaults.UPLOADS_PER_CERTIFICATE))
@@ -62,7 +63,8 @@ class _Call:
 
     @property
     def owner(self) -> str:
-        if self.caller.kind is CallerKind.USER:  # A revoked certificate must not use up the limits of its successor.
+        # Limits are per certificate, so that a revoked certificate cannot use up those of its replacement.
+        if self.caller.kind is CallerKind.USER:
             return f"{self.caller} with certificate {self.caller.serial[:8]}"
         return str(self.caller) if self.caller.id else self.host
 
@@ -70,15 +72,19 @@ class _Call:
         parse = self.handler.request_deserializer
         if parse is None:
             return data
-        # `Authorization` refuses the call next, and needs the request only to name its object in the audit log.
+        # A large request of a denied call is not parsed. `Authorization` refuses the call next, and needs the request
+        # only to name its object in the audit log.
         return parse(b"" if self.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES else data)
 
 
 class CallLimits(Interceptor):
-    """The first interceptor of a manager's servers.
+    """A gRPC interceptor that limits each peer's open calls, call rate and request sizes.
+
+    It is the first interceptor of a manager's servers.
 
     Args:
-        authenticated: called for each authenticated call with the connection, its owner and its peer.
+        authenticated: called for each authenticated TCP call with the remote (IP address, port), the name under which
+            the peer's limits are counted, and the peer's identity.
     """
 
     def __init__(self, authenticated: Callable[[Peer, str, Caller], None]) -> None:
@@ -92,7 +98,11 @@ class CallLimits(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Serves every method as a request stream. Otherwise gRPC would wait indefinitely for the request."""
+        """Returns the method's handler wrapped in the limits, or None for an unknown method.
+
+        Every method is served as if the client streamed its requests, so that this interceptor reads the request
+        itself. Otherwise gRPC would wait for the request without a timeout.
+        """
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
@@ -121,7 +131,10 @@ class CallLimits(Interceptor):
 
     @asynccontextmanager
     async def _admitted(self, call: _Call, requests: Any, context: Any) -> AsyncIterator[Any]:
-        """Counts a call while it runs, and yields the request or requests for its handler."""
+        """Enforces the limits on a call, and counts it as open for the duration of the block.
+
+        Yields the request, or the iterator of requests, to pass to the handler.
+        """
         peer = parse_peer(context.peer())
         call.caller = peer_of(context)
         call.host = peer[0]
@@ -144,7 +157,8 @@ class CallLimits(Interceptor):
             await self._check_rate(call)
             yield requests if streams else call.parse(data)
         except (PermissionDenied, Unauthenticated):
-            self._rate.charge((owner, call.path), time.monotonic())  # Each refusal writes to the audit log.
+            # Denied calls count towards the rate limit, because each one writes to the audit log.
+            self._rate.charge((owner, call.path), time.monotonic())
             raise
         finally:
             usage.calls -= 1
@@ -153,15 +167,17 @@ class CallLimits(Interceptor):
 
     async def _receive(self, call: _Call, usage: _Usage, context: Any) -> bytes:
         if not call.caller.id:
-            return await _read(context)  # The join port limits sizes, streams and connection lifetimes.
+            # Anonymous callers use the join port, which has its own limits on sizes, streams and connection lifetimes.
+            return await _read(context)
         try:
             async with asyncio.timeout(defaults.UPLOAD_TIMEOUT_MS / 1000), usage.uploads:
                 data = await _read(context)
         except TimeoutError:
             self._refuse(call, Unavailable(_REFUSED, "the request did not arrive in time", "check the connection"))
         if call.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES:
-            return b""  # Also keeps a follower from forwarding it to the leader.
-        # Relay requests carry image lists.
+            # Dropping the large request of a denied call also keeps a follower from forwarding it to the leader.
+            return b""
+        # Relay requests get a higher limit, because they carry lists of images.
         limit = defaults.MESSAGE_BYTES if call.is_relay else defaults.SMALL_REQUEST_BYTES
         if call.caller.is_node and len(data) > limit:
             self._refuse(call, InvalidArgument(_REFUSED, f"a worker's request is limited to {limit} bytes"))

@@ -1,13 +1,16 @@
-"""The categories of callers, and who may send each kind of request. `method_access.py` applies them to the methods.
+"""The categories of callers, and which categories may send each kind of request.
+
+`method_access.py` assigns these to the gRPC methods.
 
     LOCAL      root or the orch group, over a manager's Unix socket
     MANAGER    a manager certificate
     WORKER     a worker certificate, valid only for its own node (`Call.require_node`)
-    ADMIN      a user certificate with the admin role; likewise READ
+    ADMIN      a user certificate with the admin role
+    READ       a user certificate with the read role
     DEPLOY     a member of a team; each request must also pass `ServerPolicy.check_scope`
     ANONYMOUS  TLS without a client certificate, used by joining nodes
 
-A forwarded call is authorized as its original caller.
+A forwarded call is authorised as its original caller.
 """
 
 from __future__ import annotations
@@ -59,21 +62,25 @@ def category_of(caller: Caller) -> Callers:
 
 
 def is_admin(caller: Caller) -> bool:
-    """Returns whether the caller is an administrator."""
+    """Returns whether the caller is a user with the admin role, or uses the manager's Unix socket."""
     return bool(category_of(caller) & Callers.ADMINS)
 
 
 @dataclass(frozen=True, slots=True)
 class Variants:
-    """The kinds of request that one method carries. A kind that is not listed is denied."""
+    """Says who may send each kind of request, for a gRPC method that carries several kinds.
+
+    For example, team members may update a service, but only administrators may update a node. A kind that is not listed
+    is denied.
+    """
 
     #: Returns the kind of a request, or of one message of a stream.
     kind_of: Callable[[Any], str]
-    #: Who may send each kind.
+    #: The categories of callers that may send each kind of request.
     callers: Mapping[str, Callers]
 
     def __call__(self, request: Any) -> Callers:
-        """Returns who may send a request."""
+        """Returns the categories of callers that may send this request."""
         return self.callers.get(self.kind_of(request), Callers.NOBODY)
 
 
@@ -103,9 +110,10 @@ _NODE_CALLS: Final = {
     "network_examine": Callers.ADMINS,
     "ports_try": Callers.ADMINS,
 }
-#: The kind of the messages that follow the start of a stream.
+#: The kind that is given to every message of a stream after its start message, such as input data.
 _INPUT: Final = "input"
-#: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
+#: Who may make each kind of call to a task. These calls are accepted only through Exec, where the manager looks up the
+#: task and fills in its ID.
 _TASK_RELAYS: Final = dict.fromkeys(
     ("exec", "attach", *sorted(FILE_CALLS), "kill", "pause", "port_forward", "processes", _INPUT),
     Callers.TEAM_MEMBERS,
@@ -116,7 +124,7 @@ _NODE_RELAYS: Final = {
     "image_import": Callers.TEAM_MEMBERS,
     "image_load": Callers.TEAM_MEMBERS,
     "image_pull": Callers.TEAM_MEMBERS,
-    "image_push": Callers.ADMINS,  # uses the cluster's or the node's credentials
+    "image_push": Callers.ADMINS,  # a push uses the cluster's or the node's registry credentials
     "image_save": Callers.ADMINS,
     "image_prune": Callers.ADMINS,
     "registry_check": Callers.TEAM_MEMBERS,
@@ -159,7 +167,7 @@ SIGN_IN_CODES: Final = Variants(
 
 
 def describe_allowed_callers(callers: Callers) -> str:
-    """Lists the given callers in words, for error messages."""
+    """Returns categories of callers in words, such as "managers, workers", for error messages."""
     names = {
         Callers.ADMIN: "users with the admin role",
         Callers.DEPLOY: "users with the deploy role",

@@ -1,4 +1,7 @@
-"""The kinds and roles of callers. Clients use this module too, so it does not import the certificate library."""
+"""Defines `Caller`, the identity behind a gRPC call, with its kinds and roles and the metadata that carries it.
+
+Clients use this module too, so it does not import the certificate library.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,15 @@ from orch_model.service_names import parse_task_name
 FORWARDED_CALLER_KEY: Final = "orch-caller-bin"
 #: The metadata key with which a local caller drops to the privileges of a given user.
 ACT_AS_KEY: Final = "orch-act-as-bin"
-#: The metadata key with which a local caller states its login name. It only labels the history of stacks.
+#: The metadata key with which a local caller states its login name. The name is only displayed in stacks' histories.
 LOGIN_KEY: Final = "orch-login-bin"
-#: The metadata key that marks a call as coming from the web UI. It only labels the address in the audit log.
-#: Managers of 0.2.0 know it under this value.
+#: The metadata key that marks a call as coming from the web UI. Its only effect is a label on the address in the audit
+#: log. The value must stay as it is, because managers of version 0.2.0 expect it.
 WEB_UI_KEY: Final = "orch-page"
 
 
 class CallerKind(StrEnum):
-    """The kind of a caller."""
+    """Who is calling: a local process, a manager, a worker, a user, or an anonymous client."""
 
     #: Root or the orch group, over the manager's Unix socket.
     LOCAL = "local"
@@ -41,7 +44,7 @@ class UserRole(StrEnum):
     ADMIN = "admin"
 
     def includes(self, other: UserRole) -> bool:
-        """Returns whether this role may do everything that another one may."""
+        """Returns whether this role may do everything that the role `other` may do."""
         roles = list(UserRole)
         return roles.index(self) >= roles.index(other)
 
@@ -60,12 +63,12 @@ class Caller:
     kind: CallerKind
     #: The node ID or user name. Empty for local and anonymous callers.
     id: str = ""
-    #: Empty for local and anonymous callers.
+    #: The ID of the cluster that the caller's certificate names. Empty for local and anonymous callers.
     cluster_id: str = ""
-    #: Set only for users.
+    #: The user's role, or None if the caller is not a user.
     user_role: UserRole | None = None
-    #: Limits a user to the objects of this team. Every user with the role deploy has one, and so may a task that only
-    #: reads.
+    #: The team to whose objects the caller is limited, or empty for no limit. Every user with the role deploy has a
+    #: team, and a task with read-only access may have one too.
     team: str = ""
     #: When the certificate expires, or 0 without a certificate.
     not_after_unix_ms: int = 0
@@ -73,9 +76,10 @@ class Caller:
     forwarded_by: str = ""
     #: Where the original caller connected from: "10.0.0.7:41234", or "unix" for the local socket.
     address: str = field(default="", compare=False)
-    #: The serial number of the certificate. Empty without one.
+    #: The serial number of the caller's certificate, or empty if the caller has none.
     serial: str = field(default="", repr=False)
-    #: The key that signed the certificate. Empty without one, and for the users of a local proxy.
+    #: The ID of the CA key that signed the caller's certificate. Empty if the caller has no certificate, or is a user
+    #: for whom a local proxy acts.
     issuer_key_id: str = field(default="", repr=False)
     #: The login name that a local caller has stated. It is not verified.
     login: str = field(default="", repr=False, compare=False)
@@ -92,17 +96,23 @@ class Caller:
         return self.kind in (CallerKind.MANAGER, CallerKind.WORKER)
 
     def may_see(self, owner: str) -> bool:
-        """Returns whether the caller may read the objects of a team, or with "" those of the administrators.
+        """Returns whether the caller may read objects that belong to the team `owner` ("" for the administrators).
 
-        Managers and agents both find a task only by this rule, so it also decides whose tasks a team member may enter.
+        A caller without a team sees everything. Both managers and agents apply this rule when they look up a task, so
+        it also decides which tasks a team member may exec into.
         """
         return self.team in ("", owner)
 
     @property
     def share(self) -> str:
-        """The name under which the caller competes for streams and threads. Empty for administrators and nodes."""
+        """The key under which the caller's use of streams and threads is counted, so that they are shared fairly.
+
+        All members of a team have the same key. It is empty for administrators and nodes.
+        """
         if self.team:
-            return f"team:{self.team}"  # it can create further callers: services with a socket
+            # A team counts as one caller, because it could otherwise multiply its share by deploying services with an
+            # API socket.
+            return f"team:{self.team}"
         return share_of(self.id) if self.user_role in (UserRole.READ, UserRole.DEPLOY) else ""
 
     def to_metadata(self) -> tuple[tuple[str, bytes], ...]:
@@ -127,7 +137,10 @@ ANONYMOUS: Final = Caller(CallerKind.ANONYMOUS)
 
 
 def share_of(user: str) -> str:
-    """Returns the name that a user's limits are counted under. The tasks of a service count as one client."""
+    """Returns the key under which a user's limits are counted.
+
+    This is the user's name, except that all tasks of a service ("task:NAME" users) share the key "task:SERVICE".
+    """
     task = parse_task_name(user.removeprefix("task:")) if user.startswith("task:") else None
     return f"task:{task.service}" if task else user
 
@@ -135,14 +148,15 @@ def share_of(user: str) -> str:
 def act_as(
     name: str, role: UserRole, team: str = "", address: str = "", serial: str = ""
 ) -> tuple[tuple[str, bytes], ...]:
-    """Returns metadata that makes a call over the Unix socket count as a user's, for authorization and auditing.
+    """Returns gRPC metadata that makes a call over the Unix socket be authorised and audited as a user's call.
 
     Args:
         name: the user's name.
         role: the user's role.
         team: limits the deploy and read roles to the objects of this team.
         address: where the user connected from, if the caller is a proxy.
-        serial: the serial number of the user's certificate, if any. The call then fails once that is revoked.
+        serial: the serial number of the user's certificate, if any. The call then fails once the certificate is
+            revoked.
     """
     user = Caller(CallerKind.USER, name, user_role=role, team=team, address=address, serial=serial)
     return ((ACT_AS_KEY, dict(user.to_metadata())[FORWARDED_CALLER_KEY]),)

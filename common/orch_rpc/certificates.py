@@ -28,7 +28,7 @@ from orch_rpc.errors import InvalidArgument
 _NODE_DOMAIN: Final = "orch"
 _MAX_PEM_BYTES: Final = 64 * 1024  # enough for a bundle of dozens of certificates
 _CURVE: Final = ec.SECP256R1
-#: What the library raises for malformed certificates and requests.
+#: The exceptions that `cryptography` raises for malformed certificates and signing requests.
 _MALFORMED: Final = (
     ValueError,
     TypeError,
@@ -42,13 +42,13 @@ _MALFORMED: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The holder of a certificate."""
+    """The node or user that a certificate identifies."""
 
     #: The node ID or user name.
     name: str
     role: CertificateRole
     cluster_id: str
-    #: The team of a user with the role deploy.
+    #: The team of a user with the role deploy. Empty for everyone else.
     team: str = ""
 
 
@@ -112,7 +112,7 @@ def check_key_matches(certificate_pem: bytes, key_pem: bytes) -> None:
 
 
 def request_matches_certificate(request_pem: bytes, certificate_pem: bytes) -> bool:
-    """Returns whether a request was signed with the certificate's key, and so comes from its holder."""
+    """Returns whether a signing request was signed with a certificate's key, and so comes from its holder."""
     return _public_bytes(_load_request(request_pem).public_key()) == _public_bytes(parse(certificate_pem).public_key())
 
 
@@ -122,7 +122,11 @@ def _public_bytes(key: object) -> bytes:
 
 
 def _has_supported_key(item: x509.Certificate | x509.CertificateSigningRequest) -> bool:
-    """Checks the kind first, because loading a hostile Diffie-Hellman key stops all threads for minutes."""
+    """Returns whether a certificate or signing request has an EC P-256 public key.
+
+    The algorithm is checked before the key is loaded, because loading a hostile Diffie-Hellman key blocks all threads
+    for minutes.
+    """
     kind = item.public_key_algorithm_oid  # type: ignore[union-attr]  # the stubs lack it for requests
     if kind != PublicKeyAlgorithmOID.EC_PUBLIC_KEY:
         return False
@@ -158,8 +162,8 @@ class Authority:
     certificate_pem: bytes
     #: The private key.
     key_pem: bytes
-    #: During root CA rotation, this root signed by the previous one. It is appended to issued certificates, so that
-    #: peers that trust only the previous root accept them.
+    #: During a rotation of the root CA, this root's certificate as signed by the previous root; otherwise empty. It is
+    #: appended to issued certificates, so that peers that trust only the previous root accept them.
     cross_signed_pem: bytes = b""
 
     def __repr__(self) -> str:
@@ -194,10 +198,13 @@ class Authority:
         )
 
     def issue_server(self, request_pem: bytes, hosts: Iterable[str], *, lifetime_ms: int, now_unix_ms: int) -> bytes:
-        """Issues a certificate for an HTTPS server. It has no role, and is not valid for a client. See `issue`.
+        """Issues a certificate for the gateway's HTTPS server, valid for the DNS names and IP addresses in `hosts`.
+
+        The certificate has no role and cannot authenticate a client. The other arguments are those of `issue`.
 
         Raises:
-            InvalidArgument: a host is neither an IP address nor a DNS name, or could pass for a manager's API.
+            InvalidArgument: a host is neither an IP address nor a DNS name, or ends in ".orch", which would let the
+                server impersonate a manager.
         """
         subject = _name((NameOID.COMMON_NAME, "orch gateway"))
         names = [_host_name(host) for host in hosts]
@@ -205,8 +212,13 @@ class Authority:
         return self._sign(request_pem, subject, names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
 
     def issue_route(self, request_pem: bytes, host: str, *, lifetime_ms: int, now_unix_ms: int) -> bytes:
-        """Issues a certificate for a route's host. Only the local CA may, because no name is reserved. See `issue`."""
-        subject = _name((NameOID.COMMON_NAME, host if len(host) <= 64 else "orch route"))  # RFC 5280, appendix A
+        """Issues a TLS server certificate for the host name of a route.
+
+        Call this only on the local CA, never on the cluster's root CA, because it does not refuse reserved names such
+        as "manager.orch". The other arguments are those of `issue`.
+        """
+        # A common name has at most 64 characters (RFC 5280, appendix A).
+        subject = _name((NameOID.COMMON_NAME, host if len(host) <= 64 else "orch route"))
         names: list[x509.GeneralName] = [x509.DNSName(host)]
         usages = [ExtendedKeyUsageOID.SERVER_AUTH]
         return self._sign(request_pem, subject, names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
@@ -243,7 +255,7 @@ class Authority:
         return _to_pem(builder.sign(key, hashes.SHA256())) + self.cross_signed_pem
 
     def cross_sign(self, other: Authority) -> bytes:
-        """Signs another root with this one. The result is valid until either root expires."""
+        """Returns the root certificate of the CA `other`, signed by this CA. It is valid until either root expires."""
         theirs = parse(other.certificate_pem)
         ours = parse(self.certificate_pem)
         builder = _authority_builder(
@@ -263,7 +275,10 @@ class Authority:
 def new_authority(
     cluster_id: str, *, now_unix_ms: int, lifetime_ms: int = defaults.ROOT_CERTIFICATE_LIFETIME_MS, title: str = "root"
 ) -> Authority:
-    """Creates a root CA. Its name includes the key ID to distinguish it from the cluster's other roots."""
+    """Creates a self-signed root CA with a new key.
+
+    Its common name includes `title` and the start of the key ID, which distinguishes it from the cluster's other roots.
+    """
     key_pem = new_key()
     key = _load_key(key_pem)
     name = _name(
@@ -448,7 +463,7 @@ def digest(certificate_pem: bytes) -> str:
 
 
 def bundle_digest(bundle_pem: bytes) -> str:
-    """Returns a digest of a set of roots that is independent of their order and formatting."""
+    """Returns a SHA-256 digest of a bundle of root certificates, independent of their order and formatting."""
     hasher = hashes.Hash(hashes.SHA256())
     for fingerprint in sorted(certificate.fingerprint(hashes.SHA256()) for certificate in parse_all(bundle_pem)):
         hasher.update(fingerprint)

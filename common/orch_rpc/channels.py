@@ -1,4 +1,7 @@
-"""Channels to Unix sockets and to managers, and their options. `tls.py` derives credentials from identities."""
+"""Creates gRPC channels to Unix sockets and to managers, and defines their options.
+
+The credentials for a TLS channel come from `tls.py`, which derives them from an identity.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +18,17 @@ from orch_rpc.addresses import Address
 
 #: The server name that clients verify, regardless of the address. Only manager certificates contain it.
 MANAGER_SERVER_NAME: Final = "manager.orch"
-#: The metadata of a call that a manager may serve from its own state, without a quorum.
+#: The metadata with which a client allows a stale read: the manager may answer from its own state, without a quorum.
 STALE_METADATA: Final = (("orch-stale", "1"),)
-#: Clients state their version after this in the header user-agent. Managers of 0.2.0 refuse some calls without it.
+#: The prefix of the client's version in the user-agent header. Managers of version 0.2.0 refuse some calls without it.
 USER_AGENT_PREFIX: Final = "orch/"
-#: What a stream may have in flight: 40 MiB a second with a round trip of 100 ms.
+#: The HTTP/2 flow-control window of a stream. It allows 40 MiB per second at a round-trip time of 100 ms.
 _WINDOW_BYTES: Final = 4 << 20
 #: Options for both clients and servers. Keepalive detects a frozen peer, whose socket stays open.
 COMMON_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.keepalive_time_ms", defaults.RPC_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", defaults.NODE_CALL_TIMEOUT_MS),
-    # A fixed flow-control window. To adapt it, gRPC would follow each heartbeat and its answer with a ping.
+    # The flow-control window is fixed. To adapt it, gRPC would send a ping after each heartbeat and each answer.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", _WINDOW_BYTES),
     ("grpc.http2.max_frame_size", _WINDOW_BYTES),
@@ -44,8 +47,9 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
     ("grpc.secondary_user_agent", USER_AGENT_PREFIX + VERSION),
     ("grpc.default_authority", "orch"),
 )
-#: Overrides for an agent's channel. The session has heartbeats and its own time limits, and a busy manager must not
-#: lose a handshake that it has almost finished.
+#: Overrides of the client options for an agent's channel to a manager. Keepalive is relaxed because the session has its
+#: own heartbeats and timeouts. The connect timeout is longer, so that a busy manager does not lose a handshake that it
+#: has almost finished.
 SESSION_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.keepalive_time_ms", defaults.SESSION_KEEPALIVE_MS),
     ("grpc.min_reconnect_backoff_ms", defaults.RPC_TIMEOUT_MS),
@@ -69,6 +73,9 @@ def tls_channel(
 
 
 def is_listening(path: Path) -> bool:
-    """Returns whether a Unix socket accepts connections. The file alone may be left over from a killed process."""
+    """Returns whether a Unix socket accepts connections.
+
+    Checking that the file exists is not enough, because a killed process leaves it behind.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         return probe.connect_ex(str(path)) == 0

@@ -1,7 +1,9 @@
 """Limits the connections to a TCP port of this process, per address and in total.
 
-gRPC accepts connections itself and has no limit per address. So the limiter finds them among the process's file
-descriptors and shuts down those in excess. It is not in the data path, and it sleeps while nobody connects.
+gRPC accepts connections itself and has no limit per address. So the limiter runs a *sweep* after new connections
+arrive: it finds the connections among the process's file descriptors, and shuts down those over the limits. The limiter
+is not in the data path, and it sleeps while nobody connects.
+
 See docs/decisions/0034-limits-on-peers.md.
 """
 
@@ -30,18 +32,19 @@ from orch_rpc.rate_limit import RateLimit
 from orch_support.waiting import wait_for_event
 
 _SWEEP_DELAY_S: Final = 0.1
-#: A sweep reads all connections, so it waits one delay for this many nodes.
+#: A sweep examines all connections, so larger clusters sweep less often: one `_SWEEP_DELAY_S` per this many nodes.
 _NODES_PER_DELAY: Final = 250
 _CHECKS_PER_SWEEP: Final = 30
 _KNOWN_HOSTS: Final = 4096
-#: All ports share one thread, so that a scan never sees the file descriptors that another scan duplicated.
+#: The thread that scans and closes sockets. All ports share it, so that a scan never sees the file descriptors that
+#: another scan has duplicated.
 _THREAD: Final = ThreadPoolExecutor(1, "connection-limits")
 #: The remote IP address and port.
 Peer = tuple[str, int]
 
 
 def parse_peer(text: str) -> Peer:
-    """Parses a peer in gRPC's notation ("ipv4:10.0.0.1:5000"). Returns ("", 0) for a Unix socket."""
+    """Parses gRPC's peer string ("ipv4:10.0.0.1:5000") into (IP address, port), or ("", 0) for a Unix socket."""
     kind, _, rest = unquote(text).partition(":")
     if kind not in ("ipv4", "ipv6"):
         return "", 0
@@ -55,31 +58,33 @@ def _plain_host(host: str) -> str:
 
 @dataclass(slots=True)
 class Connection:
-    """An accepted connection."""
+    """A TCP connection that the gRPC server has accepted on the limited port."""
 
     descriptor: int
     inode: int
     peer: Peer
     #: The event loop time at which the connection is closed if it is still unauthenticated.
     deadline_s: float
-    #: The authenticated peer. Empty until the first call with a certificate.
+    #: The name of the authenticated peer, under which its connections are counted. Empty until the first call with a
+    #: certificate.
     owner: str = ""
 
 
 def excess(
     connections: Iterable[Connection], known_hosts: Container[str], now_s: float, awaited: int = 0
 ) -> list[Connection]:
-    """Chooses the connections to close.
+    """Returns the connections that must be closed because they exceed a limit or failed to authenticate in time.
 
     Old anonymous connections are evicted to make room for new ones, so holding connections open cannot lock others out.
     Above the total limit, eviction starts with the addresses that have the most connections. Authenticated connections
-    do not count towards that limit.
+    do not count towards the total limit, but are limited per certificate.
 
     Args:
         connections: the open connections, oldest first.
         known_hosts: addresses that have authenticated before. Their connections are evicted last.
-        now_s: the current time.
-        awaited: the nodes without a connection. All may connect at once, even from one address, so the limits grow.
+        now_s: the current time of the event loop.
+        awaited: the number of nodes that are not connected. They may all connect at once, even from one address, so the
+            limits on anonymous connections are raised by this number.
     """
     closing: list[Connection] = []
     anonymous: list[tuple[tuple[bool, int], Connection]] = []
@@ -93,20 +98,24 @@ def excess(
         elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS + awaited or now_s >= connection.deadline_s:
             closing.append(connection)
         else:
-            rank = (key not in known_hosts, counts[key])  # the lowest ones are kept
+            rank = (key not in known_hosts, counts[key])  # the connections with the lowest ranks are kept
             anonymous.append((rank, connection))
     anonymous.sort(key=lambda item: item[0])
     return closing + [connection for _, connection in anonymous[defaults.ANONYMOUS_CONNECTIONS + awaited :]]
 
 
 class ConnectionLimiter:
-    """Enforces `excess` on one port. Create it on the event loop. `nodes` counts the nodes that use the port."""
+    """Closes the connections to one TCP port that exceed the limits, as chosen by `excess`.
+
+    It must be created on the event loop. `nodes` returns the number of nodes that are expected to use the port.
+    """
 
     def __init__(self, port: int, nodes: Callable[[], int] = lambda: 0) -> None:
         self._port = port
         self._nodes = nodes
         self._loop = asyncio.get_running_loop()
-        #: By inode, oldest first. None stands for a socket that is not a live connection to the port.
+        #: The process's sockets by inode, oldest first. The value is None if the socket is not a live connection to the
+        #: port.
         self._sockets: dict[int, Connection | None] = {}
         self._owners: dict[Peer, tuple[str, Caller]] = {}
         self._known_hosts: dict[str, None] = {}
@@ -117,14 +126,17 @@ class ConnectionLimiter:
         self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
 
     def accepted(self) -> None:
-        """Notes that the server has accepted a connection. May be called from any thread."""
+        """Schedules a sweep of the connections, because the server has accepted a new one. Thread-safe."""
         if not self._is_sweep_due:
             self._is_sweep_due = True
-            with suppress(RuntimeError):  # The loop is closed.
+            with suppress(RuntimeError):  # the event loop may already be closed
                 self._loop.call_soon_threadsafe(self._wake)
 
     def authenticated(self, peer: Peer, owner: str, caller: Caller) -> None:
-        """Notes that a call with a certificate has arrived on a connection."""
+        """Marks the connection from `peer` as authenticated, because a call with a certificate has arrived on it.
+
+        The connection then counts towards the limit of `owner` instead of the limits on anonymous connections.
+        """
         self._known_hosts[peer[0]] = None
         if len(self._known_hosts) > _KNOWN_HOSTS:
             del self._known_hosts[next(iter(self._known_hosts))]
@@ -133,7 +145,11 @@ class ConnectionLimiter:
             self._has_users.set()
 
     async def close_revoked(self, is_revoked: Callable[[Caller], bool]) -> None:
-        """Closes the connections of revoked users until cancelled. Their calls get time to end with the reason."""
+        """Periodically closes the connections of users whose certificates are revoked. Runs until cancelled.
+
+        A connection is closed one check after the revocation is noticed, so that its calls can first fail with an error
+        that gives the reason.
+        """
         earlier: set[Peer] = set()
         for number in itertools.count(1):
             await self._has_users.wait()
@@ -142,12 +158,12 @@ class ConnectionLimiter:
             if not users:
                 self._has_users.clear()
             elif number % _CHECKS_PER_SWEEP == 0:
-                self.accepted()  # Only a sweep notices that a user has hung up.
+                self.accepted()  # Sweep now and then, because only a sweep notices that a user has disconnected.
             revoked = {peer for peer, caller in users.items() if is_revoked(caller)}
             if due := revoked & earlier:
                 closing = [each for each in list(self._sockets.values()) if each and each.peer in due]
                 await self._loop.run_in_executor(_THREAD, self._close, closing)
-                self.accepted()  # The next sweep forgets them.
+                self.accepted()  # Schedule a sweep, which forgets the closed connections.
             earlier = revoked
 
     def _wake(self) -> None:
@@ -156,7 +172,7 @@ class ConnectionLimiter:
             self._sweeper = self._loop.create_task(self._run(), name="connection-limits")
 
     async def _run(self) -> None:
-        """Sweeps until no anonymous connection is left."""
+        """Sweeps the connections after each accept and at each deadline, until no anonymous connection is left."""
         deadline_s = math.inf
         while self._is_sweep_due or deadline_s < math.inf:
             if not self._is_sweep_due:
@@ -173,7 +189,7 @@ class ConnectionLimiter:
         earlier_peers = set(self._owners)
         try:
             await self._loop.run_in_executor(_THREAD, self._scan, now_s)
-        except OSError:  # Out of file descriptors.
+        except OSError:  # The process is out of file descriptors, so retry later.
             self._is_sweep_due = True
             return
         connections = [connection for connection in self._sockets.values() if connection]
@@ -186,7 +202,7 @@ class ConnectionLimiter:
         closing = excess(connections, self._known_hosts, now_s, awaited)
         if closing:
             await self._loop.run_in_executor(_THREAD, self._close, closing)
-        # An anonymous connection that has only timed out was not one too many.
+        # Only connections over a limit are audited, not anonymous connections that merely timed out.
         hosts = Counter(
             connection.peer[0] for connection in closing if connection.owner or now_s < connection.deadline_s
         )
@@ -199,7 +215,7 @@ class ConnectionLimiter:
     def _close(self, connections: list[Connection]) -> None:
         for connection in connections:
             with suppress(OSError), _duplicate(connection.descriptor) as copy:
-                if os.fstat(copy.fileno()).st_ino == connection.inode:  # The number may have been reused.
+                if os.fstat(copy.fileno()).st_ino == connection.inode:  # The descriptor may have been reused.
                     self._sockets[connection.inode] = None
                     copy.shutdown(socket.SHUT_RDWR)
 
@@ -208,12 +224,13 @@ class ConnectionLimiter:
         self._sockets = {inode: connection for inode, connection in self._sockets.items() if inode in present}
         deadline_s = now_s + defaults.ANONYMOUS_CONNECTION_MS / 1000
         for inode in sorted(present.keys() - self._sockets.keys()):
-            with suppress(OSError), _duplicate(present[inode]) as copy:  # The server may have closed it.
+            # The gRPC server may have closed the socket since it was listed.
+            with suppress(OSError), _duplicate(present[inode]) as copy:
                 peer = self._peer_of(copy)
                 self._sockets[inode] = Connection(present[inode], inode, peer, deadline_s) if peer else None
 
     def _peer_of(self, connection: socket.socket) -> Peer | None:
-        with suppress(OSError):  # It is not connected.
+        with suppress(OSError):  # The socket may not be connected.
             if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getsockname()[1] == self._port:
                 host, port = connection.getpeername()[:2]
                 return _plain_host(host), port

@@ -32,13 +32,16 @@ from orch_rpc.tls_failures import explain_connection
 from orch_support.cancellation import CancellationGuard
 from orch_support.errors import ExplainedError
 
-#: The trailer with which an orch server marks its own errors.
+#: The gRPC trailer with which an orch server marks its own errors, to distinguish them from gRPC's.
 ORCH_ERROR_KEY: Final = "orch-error"
 _ROUTE_KEY: Final = "orch-route"
 
 
 class Denial(StrEnum):
-    """The reasons that the audit log gives. It never records a message, which may quote a request or a program."""
+    """The fixed set of reasons that the audit log gives for a denial or refusal.
+
+    The audit log never records error messages, because they may quote a request or an application's output.
+    """
 
     NOT_PERMITTED = "not permitted"
     IDENTITY = "the certificate or token is not valid"
@@ -64,7 +67,7 @@ class Denial(StrEnum):
 
     @classmethod
     def reported(cls, text: str) -> Denial:
-        """Returns the reason that another process reported, or the general one if it sent any other text."""
+        """Returns the `Denial` whose text another process has reported, or `NOT_PERMITTED` for any other text."""
         return next((denial for denial in cls if denial == text), cls.NOT_PERMITTED)
 
 
@@ -74,7 +77,7 @@ class OrchError(ExplainedError):
     code: ClassVar[StatusCode] = StatusCode.INTERNAL
     #: If set, the audit log records the call as denied for this reason.
     denial: Denial | None = None
-    #: The host and path of the route that is refused, if the error is about one.
+    #: The host and path of the route that was refused. Empty if the error is not about a route.
     route = ""
 
     def __init__(
@@ -85,19 +88,19 @@ class OrchError(ExplainedError):
         self.route = route
 
     def to_trailers(self) -> list[tuple[str, str]]:
-        """Encodes what a gRPC status has no room for."""
+        """Returns the gRPC trailers to send with this error: the marker of orch's errors, and `route` if it is set."""
         trailers = [(ORCH_ERROR_KEY, "1")]
         if self.route:
             trailers.append((_ROUTE_KEY, quote(self.route)))
         return trailers
 
     def to_details(self) -> str:
-        """Encodes the three parts, one per line, as the details of a gRPC status."""
+        """Returns the details text of the gRPC status for this error: `what`, `why` and `advice`, one per line."""
         return "\n".join(" ".join(part.split("\n")) for part in (self.what, self.why, self.advice)).rstrip("\n")
 
 
 class InvalidArgument(OrchError):
-    """Raised by validation, before anything has changed."""
+    """Raised when a request fails validation. Nothing has been changed."""
 
     code = StatusCode.INVALID_ARGUMENT
 
@@ -119,7 +122,7 @@ class PermissionDenied(OrchError):
 
     code = StatusCode.PERMISSION_DENIED
     denial = Denial.NOT_PERMITTED
-    #: Whether a manager or a daemon denied the call itself, in which case it has written the audit record.
+    #: Whether the denial came from a manager or daemon, which has then already written it to the audit log.
     is_audited = False
 
 
@@ -209,18 +212,22 @@ def _from_parts(kind: type[OrchError], details: str) -> OrchError:
 
 
 def is_from_orch(error: grpc.aio.AioRpcError) -> bool:
-    """Returns whether an orch server sent a status. gRPC itself uses the same codes for its own failures."""
+    """Returns whether a failed call's status came from an orch server, and not from gRPC itself.
+
+    The status code does not tell, because gRPC uses the same codes for its own failures.
+    """
     trailers: Any = error.trailing_metadata() or ()
     return any(key == ORCH_ERROR_KEY for key, _ in trailers)
 
 
 def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError:
-    """Converts a gRPC status to an error.
+    """Converts a gRPC status to the corresponding `OrchError`.
 
     Args:
         code: the status code.
-        details: the status text. An orch server sends up to three lines.
-        doing: the attempted action, such as "list the services". Used if the details do not come from orch.
+        details: the status text. An orch server sends up to three lines: what failed, why, and advice.
+        doing: the attempted action, such as "list the services". It completes "cannot ..." if the details have only one
+            line, as gRPC's own do.
     """
     kind = _BY_NAME.get(code.name, Internal)
     if "\n" in details or not doing:
@@ -247,7 +254,10 @@ def from_status(code: StatusCode, details: str, *, doing: str = "") -> OrchError
 
 
 def from_rpc_error(error: grpc.RpcError, doing: str = "") -> OrchError:
-    """Converts a failed call to an error, as `from_status` does, and adds what its trailers say."""
+    """Converts a failed gRPC call to an `OrchError`, including the route that its trailers name.
+
+    `doing` is the attempted action, as for `from_status`.
+    """
     code = error.code() if hasattr(error, "code") else StatusCode.UNKNOWN
     details = (error.details() if hasattr(error, "details") else str(error)) or ""
     trailers: Any = error.trailing_metadata() if hasattr(error, "trailing_metadata") else ()
@@ -257,7 +267,7 @@ def from_rpc_error(error: grpc.RpcError, doing: str = "") -> OrchError:
 
 
 def from_call_error(code: str, message: str) -> OrchError:
-    """Converts the code name and text of a `CallError` message to an error."""
+    """Converts the status code's name and the text of a node's `CallError` message to an `OrchError`."""
     return _from_parts(_BY_NAME.get(code, Internal), message)
 
 

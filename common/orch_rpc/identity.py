@@ -1,10 +1,11 @@
-"""A node's identity on disk: its certificate, its key and its trusted roots.
+"""Stores a node's TLS identity on disk: its certificate, its private key and its trusted root certificates.
 
-The three files are replaced atomically. `certificates` is a symbolic link to an immutable directory; saving writes a
-new directory and then swaps the link. A reader never sees a mismatched certificate and key, even after a crash.
+The three files are replaced atomically. `certificates` is a symlink to an immutable directory, and saving writes a new
+directory and then swaps the link. So a reader never sees a mismatched certificate and key, even after a crash.
 
-The node also keeps its last certificate from each retired root. It never connects with one. It only proves the node's
-ID when an admin joins the node to a cluster that was restored from a backup older than the rotation.
+The node also keeps its last certificate from each retired root CA, but never connects with these certificates. They
+only prove the node's ID when an admin joins the node to a cluster that was restored from a backup made before the root
+was rotated.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class Identity:
 
     #: The certificate, followed by the cross-signed root during root CA rotation.
     certificate_pem: bytes
-    #: Its private key.
+    #: The certificate's private key.
     key_pem: bytes = field(repr=False)
     #: One or more trusted root certificates.
     roots_pem: bytes
@@ -88,7 +89,7 @@ class Identity:
 
     @property
     def roots_digest(self) -> str:
-        """Digest of the set of trusted roots."""
+        """The digest of the trusted root certificates, which does not depend on their order."""
         return certificates.bundle_digest(self.roots_pem)
 
     def check_valid(self, now_unix_ms: int | None = None) -> None:
@@ -114,7 +115,7 @@ class Identity:
 
 
 class IdentityStore:
-    """The storage for a node's identity.
+    """Loads and saves a node's certificate, key and trusted roots in its state directory.
 
     Args:
         state_dir: the node's state directory, which must exist.
@@ -198,7 +199,10 @@ class IdentityStore:
         self._remove_others(keep="")
 
     def retired(self) -> list[Identity]:
-        """Returns the last identity from each earlier root, newest first. A damaged file counts as empty."""
+        """Returns the node's last identity from each retired root CA, newest first.
+
+        Returns an empty list if the file of retired identities is missing or damaged.
+        """
         try:
             stored = json.loads(self._link.with_name(_RETIRED).read_bytes())
             return [Identity(*map(str.encode, parts)) for parts in stored]
@@ -206,7 +210,7 @@ class IdentityStore:
             return []
 
     def _retire_for(self, successor: Identity) -> None:
-        """Keeps the stored identity if its successor comes from another root."""
+        """Adds the stored identity to the retired identities, if `successor` was issued by a different root CA."""
         try:
             current = self.load()
         except FailedPrecondition:
@@ -218,7 +222,7 @@ class IdentityStore:
         write_file(self._link.with_name(_RETIRED), json.dumps(parts[:_RETIRED_ROOTS]).encode())
 
     def _remove_others(self, *, keep: str) -> None:
-        """Removes old identities and the leftovers of interrupted writes."""
+        """Deletes all identity directories except the one named `keep`, and the leftovers of interrupted writes."""
         for directory in self._link.parent.glob(f"{DIRECTORY_NAME}-*"):
             if directory.is_symlink():
                 directory.unlink(missing_ok=True)

@@ -1,6 +1,8 @@
-"""One row for each RPC method: who may call it, who serves it, whether it is retried, and how it is audited.
+"""The access table, with one row of rules for each RPC method.
 
-A method without a row is denied, and every option that a row leaves out has the cautious value.
+A row says who may call the method, which manager serves it, whether it is retried, and how it is audited. A method
+without a row is denied, and every option that a row leaves out has the cautious value.
+
 Clients read this table too, so it must not import the certificate library or any server code.
 """
 
@@ -18,24 +20,26 @@ from orch_rpc.caller_categories import Callers, Variants
 
 
 class ServedBy(Enum):
-    """Who serves a method. A follower forwards all but the first kind."""
+    """Which server handles a method. A follower forwards the call to the leader unless the value is `HERE`."""
 
     #: The server that receives the call. A read barrier makes a follower's reads as current as the leader's.
     HERE = auto()
-    #: The leader, from its store. If it has written nothing, it confirms its leadership before it responds.
+    #: The leader, from its store. If the call has written nothing, the leader confirms that it still leads before it
+    #: responds.
     LEADER = auto()
-    #: The leader, but the response comes from elsewhere, such as nodes or Raft's membership, and needs no confirmation.
+    #: The leader, but the response comes from elsewhere, such as the nodes or Raft's membership. So the leader need not
+    #: confirm its leadership.
     VIA_LEADER = auto()
 
 
 class Scope(Enum):
-    """How a manager keeps the members of a team to its objects."""
+    """How a method restricts the members of a team to their team's objects."""
 
-    #: They cannot call the method.
+    #: Team members cannot call the method.
     DENIED = auto()
     #: `TeamScope` checks the objects that the request names.
     CHECKED = auto()
-    #: The handler finds only the objects that they may see.
+    #: The handler itself filters out the objects that the caller may not see.
     FILTERED = auto()
     #: The method touches no object that belongs to a stack.
     UNOWNED = auto()
@@ -43,32 +47,38 @@ class Scope(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """The rules for one RPC method."""
+    """One row of the access table: who may call an RPC method, and how it is served, retried and audited."""
 
-    #: For example "Control/Get". Only a service that is not orch's own has its package in the name.
+    #: The gRPC service and method, for example "Control/Get". The package is included only for a service that is not
+    #: orch's own.
     name: str
     #: Who may call the method.
     callers: Callers
-    #: The text for the audit log (see `audit_wording.from_template`), or a function that finds it.
+    #: How the audit log describes a call: a template (see `audit_wording.from_template`), or a function of the request.
     action: str | audit_wording.Describer
     served_by: ServedBy
     scope: Scope = Scope.DENIED
     _: KW_ONLY
-    #: It changes state. Every call is audited, and a follower never repeats one that may have reached the leader.
+    #: Whether the method changes state. If so, every call is audited, and a follower never retries a call that may have
+    #: reached the leader.
     writes: bool
-    #: Overrides `writes` for the audit log, based on the content of the request.
+    #: If set, decides from the request whether a call is audited, in place of `writes`.
     is_write: Callable[[Any], bool] | None = None
     #: Further restrictions on callers that depend on the content of the request.
     variants: Variants | None = None
-    #: A client repeats the call if it loses its manager. This does not apply to streams.
+    #: Whether a client retries the call if it loses the connection to its manager. This does not apply to streams.
     retried: bool = False
-    #: The daemon's own handler finds only a team's objects, so its members need no manager for the call.
+    #: Whether team members may call the method on a worker's daemon. This is safe if the daemon's own handler finds
+    #: only the team's objects, so that no manager has to check the request.
     teams_on_worker: bool = False
-    #: A manager with an empty store serves it. Through such calls it gets its state, or reports that it has none.
+    #: Whether a manager serves the method while its store is still empty. These are the calls through which the manager
+    #: receives the state, or reports that it has none.
     without_state: bool = False
-    #: Nodes call it on long-lived connections, which keep the certificate that they were opened with.
+    #: Whether nodes call the method on long-lived connections. Such a connection keeps the certificate that it was
+    #: opened with, so `ServerPolicy.admit_certificate` is skipped.
     long_lived: bool = False
-    #: The manager that took the call answers it even after another has become the leader.
+    #: Whether the leader that took the call still answers it after another manager has become the leader. If so, a
+    #: forwarding follower keeps waiting for the answer.
     outlasts_leadership: bool = False
 
     @property
@@ -79,7 +89,7 @@ class Method:
     def describe(
         self, request: Any, find: audit_wording.Finder = audit_wording.find_nothing
     ) -> audit_wording.AuditAction:
-        """Describes a call by its request, or by the first message of its stream."""
+        """Returns the audit log's description of a call, given its request or the first message of its stream."""
         if isinstance(self.action, str):
             return audit_wording.from_template(self.action, request)
         return self.action(request, find)
@@ -174,7 +184,7 @@ _ROWS: Final = (
     _read("Control/Events", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
     _read("Control/ObjectEvents", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
     _read("Control/AuditLog", Callers.ADMINS, "read the audit log", _HERE, retried=True),
-    # The handler writes the audit record.
+    # Listed as a read, because the handler writes the audit entry itself.
     _read(
         "Control/ReportRefusal",
         Callers.PEOPLE,
@@ -183,7 +193,7 @@ _ROWS: Final = (
         Scope.UNOWNED,
         teams_on_worker=True,
     ),
-    # Fetches the leader's view itself, and falls back to the local view.
+    # The handler fetches the leader's view itself, and falls back to this manager's view.
     _read(
         "Control/ClusterInfo",
         Callers.READERS,
@@ -193,7 +203,7 @@ _ROWS: Final = (
         retried=True,
         without_state=True,
     ),
-    # These two change nothing, but they hand out keys, so they are audited.
+    # Backup and GetUnlockKey change nothing, but they are listed as writes so that they are audited: both return keys.
     _write("Control/Backup", Callers.ADMINS, "back up the cluster, keys and secrets included", _HERE),
     _write("Control/GetUnlockKey", Callers.ADMINS, "show the unlock key", _HERE, retried=True),
     _read("Control/WaitSealed", Callers.ADMINS, "wait for a change of the unlock key", _HERE, retried=True),
@@ -222,7 +232,7 @@ _ROWS: Final = (
         _VIA_LEADER,
     ),
     _write("Control/SetBackupTarget", Callers.ADMINS, audit_wording.set_backup_target, _LEADER),
-    # Audited if it hands out the key.
+    # Audited only if the request asks for the recovery key.
     _write(
         "Control/GetBackupTarget",
         Callers.ADMINS,
@@ -244,7 +254,7 @@ _ROWS: Final = (
     _read(
         "Control/ListTraffic", Callers.READERS, "show the requests of routes", _VIA_LEADER, Scope.FILTERED, retried=True
     ),
-    # These five need the leader's agent sessions, and some of them remove images or volumes.
+    # These five methods need the leader's sessions with the agents, and some of them remove images or volumes.
     _write(
         "Control/CallNodes",
         Callers.READERS,
@@ -298,7 +308,7 @@ _ROWS: Final = (
     _write("CA/IssueUserCertificate", Callers.ADMINS, audit_wording.add_user, _LEADER),
     _read("CA/ListUsers", Callers.ADMINS, "list the users", _LEADER, retried=True),
     _write("CA/RemoveUser", Callers.ADMINS, "remove [user {0.user}]", _LEADER),
-    # The response contains a private key, which must not leave the host.
+    # Only for local callers, because the response contains a private key, which must not leave the host.
     _read("CA/IssueServerCertificate", Callers.LOCAL, "issue a server certificate", _HERE),
     _read("CA/WebUiAddress", Callers.PEOPLE, "show the address of the web UI", _HERE, Scope.UNOWNED, retried=True),
     _write(
@@ -309,7 +319,7 @@ _ROWS: Final = (
         Scope.UNOWNED,
         variants=caller_categories.SIGN_IN_CODES,
     ),
-    # The handlers of these three also keep a user to that user's own sessions.
+    # The handlers of these three methods also restrict each user to their own sessions.
     _write("CA/SignIn", Callers.PEOPLE, "sign in", _LEADER, Scope.UNOWNED),
     _read("CA/CheckSessions", Callers.PEOPLE, "check sessions of the web UI", _HERE, Scope.UNOWNED, retried=True),
     _write("CA/SignOut", Callers.PEOPLE, "sign out", _LEADER, Scope.UNOWNED),
@@ -327,7 +337,7 @@ _ROWS: Final = (
     # These two handlers also check that the node is a manager or is running a build for a client.
     _read("Relay/BuildLogin", Callers.AGENTS, "get the credentials for [image {0.reference}]", _HERE, long_lived=True),
     _read("Relay/BuildBase", Callers.AGENTS, "fetch [image {0.reference}] for a build", _HERE, long_lived=True),
-    # The handler writes the audit record.
+    # Listed as a read, because the handler writes the audit entry itself.
     _read("Relay/ReportNodeRefusal", Callers.AGENTS, "report a refusal", _HERE, long_lived=True),
     # The handler also checks that the node is shutting down.
     _write("Relay/HandOverVolumes", Callers.AGENTS, "send the last snapshots of a node", _HERE, long_lived=True),
@@ -341,8 +351,8 @@ _ROWS: Final = (
         _VIA_LEADER,
     ),
     _read("Raft/Probe", Callers.MANAGER, "check a manager's member ID", _HERE, without_state=True),
-    # Audited, because it hands out the encryption key. The handler also checks the node's desired role.
-    # Not forwarded: the key goes only to the manager whose own certificate asks for it.
+    # Audited, because it returns the datastore's encryption key. The handler also checks the node's desired role. The
+    # call is not forwarded, so that the key goes only to the manager whose own certificate asks for it.
     _write("Raft/GetDatastore", Callers.MANAGER, "get access to the datastore", _HERE),
     # ---- Migration -----------------------------------------------------------------------------------
     _write(
@@ -391,25 +401,26 @@ _ROWS: Final = (
         without_state=True,
     ),
 )
-#: By gRPC path.
+#: The rows of the access table, by gRPC path.
 METHODS: Final[Mapping[str, Method]] = {method.path: method for method in _ROWS}
 _BY_NAME: Final = {method.name: method for method in _ROWS}
 
 
 def method_at(path: str) -> Method:
-    """Returns the row for a gRPC path, or one that denies everyone."""
+    """Returns the access rules for a gRPC path. An unlisted method gets rules that deny every caller."""
     return METHODS.get(path) or _unlisted(path.removeprefix("/").removeprefix("orch.v1."))
 
 
 def method_named(name: str) -> Method:
-    """Returns the row for a name such as "Control/Get", or one that denies everyone."""
+    """Returns the access rules for a method name such as "Control/Get". An unlisted method denies every caller."""
     return _BY_NAME.get(name) or _unlisted(name)
 
 
 def cannot(name: str, request: Any, find: audit_wording.Finder = audit_wording.find_nothing) -> str:
-    """Returns the first part of a denial, such as "cannot remove stack shop".
+    """Returns the first part of the error message for a denied request, such as "cannot remove stack shop".
 
-    Pass `find` only if the caller may know the names of the objects that the request refers to.
+    `name` is the method's name. Pass `find` only if the caller may know the names of the objects that the request
+    refers to.
     """
     return f"cannot {method_named(name).describe(request, find).text}"
 

@@ -23,12 +23,16 @@ _log = loggers.get("metrics")
 #: How long a scrape waits for the event loop.
 SCRAPE_WAIT_S: Final = 5.0
 _REQUEST_BYTES: Final = 16 * 1024
-#: How often the standard server looks whether it should stop. It need not, because stopping wakes it.
+#: How often `serve_forever` polls for a shutdown request. The interval is huge because stopping wakes the server
+#: anyway.
 _POLL_S: Final = 24 * 3600
 
 
 class _RequestHandler(WSGIRequestHandler):
-    """Ignores the rest of a long request. The standard handler would hold and parse 6 MiB of headers."""
+    """An HTTP request handler that reads at most `_REQUEST_BYTES` of a request's head, and ignores the rest.
+
+    The standard handler would buffer and parse up to 6 MiB of headers.
+    """
 
     timeout = 10.0
 
@@ -45,7 +49,10 @@ class _RequestHandler(WSGIRequestHandler):
 
 
 class _Server(ThreadingMixIn, WSGIServer):
-    """Does not look up its own name. The standard server does, which takes seconds if the DNS server is silent."""
+    """A threaded WSGI server for the metrics, which skips the DNS lookup of its own name when it binds.
+
+    The standard server makes that lookup, which takes seconds if the DNS server does not respond.
+    """
 
     daemon_threads = True
     request_queue_size = 128  # The default of 5 is too easy to fill.
@@ -61,11 +68,13 @@ class _Server(ThreadingMixIn, WSGIServer):
 
 
 class LoopCollector(Collector):
-    """Runs a collector that is not thread-safe on the event loop. Create it on that loop.
+    """A Prometheus collector that runs another collector, which is not thread-safe, on the event loop.
+
+    It must be created on that loop.
 
     Args:
-        collector: must be quick.
-        more: returns the metrics that take too long for the event loop.
+        collector: the collector to run. It must be quick, because it blocks the loop.
+        more: an async function that returns further metrics, which take too long to collect on the loop.
     """
 
     def __init__(self, collector: Collector, more: Callable[[], Awaitable[list[Metric]]] | None = None) -> None:
@@ -76,7 +85,7 @@ class LoopCollector(Collector):
         self._latest: Future[list[Metric]] | None = None
 
     def collect(self) -> Iterable[Metric]:
-        """Returns the metrics. Must be called from another thread."""
+        """Collects the metrics on the event loop and waits for them. Must not be called from the loop's thread."""
         with self._lock:  # Waiting scrapes share one collection, so that a flood cannot stall the loop.
             if self._latest is None or self._latest.done():
                 self._latest = asyncio.run_coroutine_threadsafe(self._collect(), self._loop)

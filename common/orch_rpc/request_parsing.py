@@ -13,12 +13,13 @@ from orch_model.request_limits.check import Violation, check_in_steps, count_in_
 from orch_rpc.errors import InvalidArgument
 
 _REPORTED_VIOLATIONS: Final = 10
-#: A user must learn that a setting would be ignored. Between nodes, `orch_model.compatibility` takes care of that.
+#: The gRPC services whose requests are refused if they have unknown fields, because a user must learn that a setting
+#: would be ignored. Between nodes, `orch_model.compatibility` handles differences in version.
 _USER_SERVICES: Final = ("Control/", "Daemon/")
 
 
 async def parse_request(method: str, request_type: type[Message], data: bytes) -> Message:
-    """Returns a request, or one message of a stream, whose values are all within their limits.
+    """Parses a request, or one message of a stream, and checks that all its values are within their limits.
 
     Args:
         method: for example "Control/ApplyStack".
@@ -26,7 +27,8 @@ async def parse_request(method: str, request_type: type[Message], data: bytes) -
         data: the encoded request.
 
     Raises:
-        InvalidArgument: the request cannot be parsed, exceeds a limit, or is a user's and has unknown fields.
+        InvalidArgument: the request cannot be parsed or exceeds a limit, or it is a request to the Control or Daemon
+            service and has unknown fields.
     """
     try:
         await _run(count_in_steps(data, request_type.DESCRIPTOR))

@@ -39,7 +39,7 @@ _log = loggers.get("rpc")
 END_OF_STREAM: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 #: The group whose members may use the Unix sockets of a node.
 SOCKET_GROUP: Final = "orch"
-#: How long after a failed write gRPC may take to report that the caller has gone.
+#: How long gRPC may take, after a write has failed, to cancel the handler of a caller that has disconnected.
 _CANCELLATION_WAIT_S: Final = 1.0
 _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *COMMON_OPTIONS,
@@ -67,7 +67,7 @@ class _ErrorMapper:
         self._observer = observer
 
     async def _abort(self, context: grpc.aio.ServicerContext[Any, Any], error: Exception) -> NoReturn:
-        """Ends the call with the status of `error`."""
+        """Aborts the call with the gRPC status for `error`. Anything but an `OrchError` is logged as a bug."""
         if not isinstance(error, OrchError):
             _log.exception("call.failed", error, method=self._method)
             error = Internal(
@@ -82,7 +82,10 @@ class _ErrorMapper:
     async def run(
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]
     ) -> Any:
-        """Runs a coroutine handler, which returns one response or writes a stream through the context."""
+        """Runs a coroutine handler, converts its exceptions to gRPC statuses, and reports the call to the observer.
+
+        The handler either returns one response or writes a stream through the context.
+        """
         started = time.monotonic()
         code = "OK"
         try:
@@ -103,9 +106,10 @@ class _ErrorMapper:
 
 @asynccontextmanager
 async def _expecting_hangup() -> AsyncIterator[None]:
-    """Ends a call by its cancellation, instead of an internal error, if the caller hangs up during a write.
+    """Makes a call end as cancelled, not with an internal error, if the caller disconnects during a write.
 
-    gRPC fails the write first, and cancels the handler a moment later.
+    gRPC fails the write first and cancels the handler a moment later, so this waits briefly for the cancellation before
+    it re-raises the write's error.
     """
     try:
         yield
@@ -115,20 +119,30 @@ async def _expecting_hangup() -> AsyncIterator[None]:
 
 
 def as_coroutine(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
-    """Returns a handler that writes its stream through the context, given one that may yield it instead."""
+    """Converts a gRPC handler that yields its responses into a coroutine that writes them through the context.
+
+    A handler that is already a coroutine is returned unchanged.
+    """
     return partial(_write_responses, behaviour) if inspect.isasyncgenfunction(behaviour) else behaviour
 
 
 async def _write_responses(behaviour: Callable[[Any, Any], Any], request: Any, context: Any) -> None:
-    """Runs a handler that is an asynchronous generator. gRPC itself would log a failed write, and not close it."""
+    """Runs a handler that is an async generator, writes each of its responses to the call, and closes it.
+
+    If gRPC ran the generator itself, it would log a failed write and leave the generator unclosed.
+    """
     async with aclosing(behaviour(request, context)) as responses:
         async for response in responses:
-            async with _expecting_hangup():  # here, so that the cancellation cannot interrupt the handler's cleanup
+            # Wait for the cancellation here, so that it cannot interrupt the handler's clean-up.
+            async with _expecting_hangup():
                 await context.write(response)
 
 
 async def _refuse_unknown_call(_requests: object, context: Any) -> NoReturn:
-    """Answers a method of another version of orch. A caller without a certificate does not learn this one."""
+    """Raises Unimplemented for a method that this version of orch does not know.
+
+    The advice names this server's version only if the caller is authenticated.
+    """
     is_anonymous = peer_of(context).kind is CallerKind.ANONYMOUS
     advice = "use the cluster's version of orch" if is_anonymous else CLIENT_ADVICE
     raise Unimplemented("cannot accept the request", "it is a call that this version of orch does not know", advice)
@@ -145,14 +159,18 @@ class ErrorInterceptor(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Wraps the handler that serves the call, if there is one."""
+        """Returns the method's handler wrapped in the error mapping.
+
+        An unknown method of orch gets a handler that explains the version mismatch. Any other unknown method gets None.
+        """
         handler = await continuation(handler_call_details)
         path = str(handler_call_details.method)
         if handler is not None:
             mapper = _ErrorMapper(path, self._observer)
         elif path.startswith("/orch.") and path not in METHODS:
             handler = grpc.stream_unary_rpc_method_handler(_refuse_unknown_call)  # on the wire, every call is a stream
-            mapper = _ErrorMapper(path, _ignore_call)  # callers must not invent labels for metrics
+            # Unknown methods are not observed, or callers could create arbitrary labels in the metrics.
+            mapper = _ErrorMapper(path, _ignore_call)
         else:
             return None
 
@@ -174,12 +192,13 @@ def with_behaviour(
     *,
     deserializer: Callable[[bytes], Any] | None = None,
 ) -> Any:
-    """Returns a copy of a method handler with its function wrapped, for use in interceptors.
+    """Returns a copy of a gRPC method handler with its function wrapped, for use in interceptors.
 
     Args:
         handler: the original method handler.
-        wrap: takes its function and returns a coroutine function or, if it got one, an asynchronous generator.
-        deserializer: replaces the handler's own.
+        wrap: takes the handler's function and returns its replacement. This is a coroutine function, or may be an async
+            generator if the original is one.
+        deserializer: replaces the handler's request deserialiser.
     """
     if handler.request_streaming:
         behaviour = handler.stream_stream if handler.response_streaming else handler.stream_unary
@@ -349,5 +368,5 @@ def _set_owner(path: Path, mode: int, group: str) -> None:
 
 
 async def stop(server: grpc.aio.Server, *, grace_s: float = defaults.NODE_CALL_TIMEOUT_MS / 1000) -> None:
-    """Stops accepting calls, and cancels those still running after `grace_s` seconds."""
+    """Stops a server: it accepts no new calls, and calls that still run after `grace_s` seconds are cancelled."""
     await server.stop(grace_s)

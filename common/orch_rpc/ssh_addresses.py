@@ -8,13 +8,15 @@ from typing import Final
 from orch_rpc.errors import InvalidArgument
 
 SSH_SCHEME: Final = "ssh://"
-#: No part can be taken for an option, or has a meaning for the shell that runs a ProxyCommand.
+#: The pattern is strict, so that no part of the URL can be mistaken for an option of ssh, or has a special meaning for
+#: the shell that runs a ProxyCommand.
 _URL: Final = re.compile(
     r"ssh://(?:(?P<user>\w[\w.@+-]*)@)?(?:(?P<host>\w[\w.-]*)|\[(?P<ipv6>[\w:.%]+)\])(?::(?P<port>\d{1,5}))?"
     r"(?:/|(?P<path>/[\w./+-]+))?",
     re.ASCII,
 )
-#: These undo settings for interactive logins. A node has no use for the user's agent or Kerberos ticket.
+#: Options that override a user's ssh settings for interactive logins, such as a TTY and forwarding. A node must not get
+#: the user's SSH agent or Kerberos ticket, for which it has no use.
 _OPTIONS: Final = (
     "-T",
     "-a",
@@ -27,7 +29,10 @@ _OPTIONS: Final = (
 
 
 def parse_ssh_url(url: str) -> tuple[list[str], str]:
-    """Returns the arguments of ssh up to the remote command, and the path, which may be empty.
+    """Parses an ``ssh://`` URL into the arguments for ``ssh`` and the URL's path.
+
+    Returns:
+        The arguments that precede the remote command, and the path, which is "" if the URL has none.
 
     Raises:
         InvalidArgument: the address is not valid.

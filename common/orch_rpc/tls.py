@@ -43,7 +43,10 @@ def _server_credentials(
     configuration = _server_configuration(served, check_clients=check_clients)
 
     def fetch() -> Any:
-        """Returns the new configuration, or None if unchanged. Runs on a gRPC thread before each handshake."""
+        """Returns the server's new TLS configuration if its identity has changed, or else None.
+
+        gRPC calls this on one of its threads before each handshake.
+        """
         nonlocal served
         on_accept()
         try:
@@ -152,9 +155,9 @@ class ManagerChannels:
         return present
 
     def only(self, address: Address | str) -> grpc.aio.Channel:
-        """Returns a channel like `get`, and closes the channels to all other managers.
+        """Returns the channel to one manager, and closes the cached channels to all other managers.
 
-        An unused channel would keep reconnecting with the identity that it was created with.
+        Left open, an unused channel would keep reconnecting with the identity that it was created with.
         """
         channel = self.get(address)
         for other in [key for key in self._channels if key != str(address)]:
@@ -162,7 +165,7 @@ class ManagerChannels:
         return channel
 
     def drop(self, address: Address | str) -> None:
-        """Closes the channel to an address that is no longer needed."""
+        """Removes the channel to an address from the cache, and closes it after a grace period for its calls."""
         channel = self._channels.pop(str(address), None)
         if channel is not None:
             self._close_later(channel)
@@ -224,7 +227,10 @@ async def fetch_root(address: Address, root_digest: str) -> bytes:
 
 
 async def _ask_for_root(address: Address, presented_pem: str, root_digest: str) -> bytes:
-    """Returns an unverified root. The server's own certificate is trusted for this one call only."""
+    """Asks a manager's join port for the cluster's root certificate, which the caller must still verify.
+
+    The certificate that the server has presented, `presented_pem`, is trusted for this one call only.
+    """
     async with joining_channel(address, presented_pem.encode()) as channel:
         with rpc_errors(f"ask {address} for the cluster's root certificate"):
             response = await CAStub(channel).GetRootCertificate(

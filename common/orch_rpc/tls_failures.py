@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Used when the server aborts the handshake. In TLS 1.3 it verifies the client's certificate last, and gives no reason.
+#: The reason and advice for when the server aborts the handshake. In TLS 1.3 the server verifies the client's
+#: certificate last, and gives no reason for rejecting it.
 _REFUSED: Final = (
     "the manager closed the connection: it rejects certificates that have expired or belong to another cluster",
     "check when the certificate expires (orch context ls, orch node info); join again, or ask an admin for a new one",
@@ -66,5 +67,8 @@ def explain_connection(details: str) -> tuple[str, str] | None:
 
 
 def never_connected(details: str) -> bool:
-    """Returns whether a call failed before connecting, based on messages from gRPC's client_channel and pick_first."""
+    """Returns whether a gRPC status text shows that the call failed before any connection was made.
+
+    The matched texts come from gRPC's client_channel and pick_first.
+    """
     return details.startswith(("failed to connect to all addresses", "connections to all backends failing"))

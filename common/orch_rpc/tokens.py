@@ -29,7 +29,7 @@ class JoinToken:
 
     #: SHA-256 of the root certificate, hexadecimal.
     root_digest: str
-    #: Authenticates the node and determines its role.
+    #: The secret that authenticates the joining node and determines its role.
     secret: str
 
     def __repr__(self) -> str:
@@ -41,7 +41,7 @@ class JoinToken:
 
 
 def new_secret() -> str:
-    """Generates a random 128-bit secret."""
+    """Generates the random 128-bit secret of a join token, in base 36."""
     return _to_base36(secrets.randbits(128), _SECRET_DIGITS)
 
 

@@ -24,7 +24,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Empty(_message.Message):
-    """Stands for every message whose fields the gateway does not use."""
+    """A placeholder for every message whose fields the gateway does not use."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -261,7 +261,7 @@ Global___CacheOptions: _TypeAlias = CacheOptions  # noqa: Y015
 
 @_typing.final
 class SolveRequest(_message.Message):
-    """Opens a job, and says what to do with its result."""
+    """Starts a build job, and says how to export its result."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -299,7 +299,7 @@ class SolveRequest(_message.Message):
     PROXY_NETWORK_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     exporter: _builtins.str
-    """Clients before buildx 0.13 send only these two, instead of `exporters`."""
+    """Clients before buildx 0.13 send `exporter` and `exporter_attrs` instead of `exporters`."""
     session: _builtins.str
     frontend: _builtins.str
     source_policy_session: _builtins.str
@@ -650,7 +650,9 @@ Global___PongResponse: _TypeAlias = PongResponse  # noqa: Y015
 
 @_typing.final
 class FrontendSolveRequest(_message.Message):
-    """Asks a frontend, such as the one for Dockerfiles, to build. Without one, it asks for the result of a build graph."""
+    """Asks a frontend, such as the Dockerfile frontend, to run a build. If `frontend` is empty, it asks for the result of a
+    build graph.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -931,7 +933,7 @@ Global___Status: _TypeAlias = Status  # noqa: Y015
 
 @_typing.final
 class ReturnRequest(_message.Message):
-    """Ends a job."""
+    """Ends a build job, with an error if it has failed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -117,7 +117,9 @@ class IssueNodeCertificateRequest(_message.Message):
     token: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     previous_certificate_pem: _builtins.bytes
-    """Lets a rejoining node keep its ID. The certificate may have expired, but the CSR must be signed with its key."""
+    """The certificate that a rejoining node had, which lets the node keep its ID. It may have expired, but the CSR must
+    be signed with its key.
+    """
     hostname: _builtins.str
     version: _builtins.str
     """The node's version of orch."""
@@ -417,12 +419,12 @@ class RootStatusResponse(_message.Message):
     """The digest of the signing root, as used in join tokens."""
     nodes: _builtins.int
     nodes_done: _builtins.int
-    """The number of nodes that have completed this phase."""
+    """The number of nodes that have completed the current phase of the rotation."""
     started_at_unix_ms: _builtins.int
     not_after_unix_ms: _builtins.int
     @_builtins.property
     def nodes_waiting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the remaining nodes."""
+        """The names of the nodes that have not completed it yet."""
 
     def __init__(
         self,
@@ -451,7 +453,7 @@ class IssueServerCertificateRequest(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     FOR_BROWSERS_FIELD_NUMBER: _builtins.int
     for_browsers: _builtins.bool
-    """Gives the certificate a longer life, because a browser warns again about each new one."""
+    """Gives the certificate a longer lifetime, because a browser shows its warning again for each new certificate."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """DNS names and IP addresses."""
@@ -518,7 +520,7 @@ class WebUiAddressResponse(_message.Message):
 
     URL_FIELD_NUMBER: _builtins.int
     url: _builtins.str
-    """Such as "http://127.0.0.1:2388". Empty if the manager does not serve the web UI."""
+    """The web UI's URL, such as "http://127.0.0.1:2388". Empty if the manager does not serve the web UI."""
     def __init__(
         self,
         *,
@@ -538,8 +540,8 @@ class IssueSignInCodeRequest(_message.Message):
 
     USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """Who signs in. Empty means the caller. Only admins may name a user.
-    Safe: the access table leaves it to administrators.
+    """The user whom the code signs in. Empty means the caller.
+    Safe: the access table lets only administrators name a user.
     """
     def __init__(
         self,
@@ -622,7 +624,7 @@ class CheckSessionsRequest(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     stale: _builtins.bool
-    """Answers from the manager's own copy of the state, which may lack the newest sessions."""
+    """If true, the manager answers from its own copy of the state, which may lack the newest sessions."""
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -646,10 +648,10 @@ class SessionStatus(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """Why it has ended."""
+    """Why the session has ended."""
     @_builtins.property
     def session(self) -> _objects_pb2.WebUiSession:
-        """Unset if the session has ended."""
+        """The token's session. Unset if the session has ended."""
 
     def __init__(
         self,
@@ -672,7 +674,7 @@ class CheckSessionsResponse(_message.Message):
     STATUSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def statuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___SessionStatus]:
-        """One for each token."""
+        """One status for each token in the request."""
 
     def __init__(
         self,
@@ -695,7 +697,7 @@ class SignOutRequest(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     address: _builtins.str
-    """As in `SignInRequest`."""
+    """Where the browser connected from, for the audit log."""
     def __init__(
         self,
         *,

@@ -110,14 +110,16 @@ class CAServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetRootCertificate(self, request, context):
-        """Needs no client certificate. The caller verifies the response against the digest in its join token.
+        """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
+        against the digest in its join token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IssueNodeCertificate(self, request, context):
-        """A new node authenticates with a join token. A renewal authenticates with the current certificate.
+        """Issues a node's certificate. A new node authenticates with a join token, and a node that renews its certificate
+        authenticates with the current one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -158,21 +160,22 @@ class CAServicer:
         raise NotImplementedError('Method not implemented!')
 
     def IssueSignInCode(self, request, context):
-        """Issues a one-time code for the web UI.
+        """Issues a one-time code for signing in to the web UI.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SignIn(self, request, context):
-        """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions.
+        """Exchanges a sign-in code for a session token. In SignIn, CheckSessions and SignOut, users can access only their own
+        sessions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckSessions(self, request, context):
-        """Returns the sessions of tokens. Needs no quorum for those that the manager knows.
+        """Looks up the web UI session of each token. Needs no quorum for the sessions that this manager already knows.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -32,9 +32,13 @@ class CAStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CAAsyncStub: ...
     GetRootCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.GetRootCertificateRequest, _ca_pb2.GetRootCertificateResponse]
-    """Needs no client certificate. The caller verifies the response against the digest in its join token."""
+    """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
+    against the digest in its join token.
+    """
     IssueNodeCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueNodeCertificateRequest, _ca_pb2.IssueNodeCertificateResponse]
-    """A new node authenticates with a join token. A renewal authenticates with the current certificate."""
+    """Issues a node's certificate. A new node authenticates with a join token, and a node that renews its certificate
+    authenticates with the current one.
+    """
     IssueUserCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]
     """Issues a user certificate with a role, for remote access."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_ca_pb2.ListUsersRequest, _ca_pb2.ListUsersResponse]
@@ -45,11 +49,13 @@ class CAStub:
     WebUiAddress: _grpc.UnaryUnaryMultiCallable[_ca_pb2.WebUiAddressRequest, _ca_pb2.WebUiAddressResponse]
     """Returns the address of this manager's web UI. Needs no quorum."""
     IssueSignInCode: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueSignInCodeRequest, _ca_pb2.IssueSignInCodeResponse]
-    """Issues a one-time code for the web UI."""
+    """Issues a one-time code for signing in to the web UI."""
     SignIn: _grpc.UnaryUnaryMultiCallable[_ca_pb2.SignInRequest, _ca_pb2.SignInResponse]
-    """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
+    """Exchanges a sign-in code for a session token. In SignIn, CheckSessions and SignOut, users can access only their own
+    sessions.
+    """
     CheckSessions: _grpc.UnaryUnaryMultiCallable[_ca_pb2.CheckSessionsRequest, _ca_pb2.CheckSessionsResponse]
-    """Returns the sessions of tokens. Needs no quorum for those that the manager knows."""
+    """Looks up the web UI session of each token. Needs no quorum for the sessions that this manager already knows."""
     SignOut: _grpc.UnaryUnaryMultiCallable[_ca_pb2.SignOutRequest, _ca_pb2.SignOutResponse]
     JoinTokens: _grpc.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]
     """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token."""
@@ -61,9 +67,13 @@ class CAStub:
 class CAAsyncStub(CAStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetRootCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.GetRootCertificateRequest, _ca_pb2.GetRootCertificateResponse]  # type: ignore[assignment]
-    """Needs no client certificate. The caller verifies the response against the digest in its join token."""
+    """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
+    against the digest in its join token.
+    """
     IssueNodeCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueNodeCertificateRequest, _ca_pb2.IssueNodeCertificateResponse]  # type: ignore[assignment]
-    """A new node authenticates with a join token. A renewal authenticates with the current certificate."""
+    """Issues a node's certificate. A new node authenticates with a join token, and a node that renews its certificate
+    authenticates with the current one.
+    """
     IssueUserCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]  # type: ignore[assignment]
     """Issues a user certificate with a role, for remote access."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_ca_pb2.ListUsersRequest, _ca_pb2.ListUsersResponse]  # type: ignore[assignment]
@@ -74,11 +84,13 @@ class CAAsyncStub(CAStub):
     WebUiAddress: _aio.UnaryUnaryMultiCallable[_ca_pb2.WebUiAddressRequest, _ca_pb2.WebUiAddressResponse]  # type: ignore[assignment]
     """Returns the address of this manager's web UI. Needs no quorum."""
     IssueSignInCode: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueSignInCodeRequest, _ca_pb2.IssueSignInCodeResponse]  # type: ignore[assignment]
-    """Issues a one-time code for the web UI."""
+    """Issues a one-time code for signing in to the web UI."""
     SignIn: _aio.UnaryUnaryMultiCallable[_ca_pb2.SignInRequest, _ca_pb2.SignInResponse]  # type: ignore[assignment]
-    """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
+    """Exchanges a sign-in code for a session token. In SignIn, CheckSessions and SignOut, users can access only their own
+    sessions.
+    """
     CheckSessions: _aio.UnaryUnaryMultiCallable[_ca_pb2.CheckSessionsRequest, _ca_pb2.CheckSessionsResponse]  # type: ignore[assignment]
-    """Returns the sessions of tokens. Needs no quorum for those that the manager knows."""
+    """Looks up the web UI session of each token. Needs no quorum for the sessions that this manager already knows."""
     SignOut: _aio.UnaryUnaryMultiCallable[_ca_pb2.SignOutRequest, _ca_pb2.SignOutResponse]  # type: ignore[assignment]
     JoinTokens: _aio.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]  # type: ignore[assignment]
     """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token."""
@@ -93,7 +105,9 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.GetRootCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.GetRootCertificateResponse, _abc.Awaitable[_ca_pb2.GetRootCertificateResponse]]:
-        """Needs no client certificate. The caller verifies the response against the digest in its join token."""
+        """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
+        against the digest in its join token.
+        """
 
     @_abc_1.abstractmethod
     def IssueNodeCertificate(
@@ -101,7 +115,9 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.IssueNodeCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueNodeCertificateResponse, _abc.Awaitable[_ca_pb2.IssueNodeCertificateResponse]]:
-        """A new node authenticates with a join token. A renewal authenticates with the current certificate."""
+        """Issues a node's certificate. A new node authenticates with a join token, and a node that renews its certificate
+        authenticates with the current one.
+        """
 
     @_abc_1.abstractmethod
     def IssueUserCertificate(
@@ -148,7 +164,7 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.IssueSignInCodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueSignInCodeResponse, _abc.Awaitable[_ca_pb2.IssueSignInCodeResponse]]:
-        """Issues a one-time code for the web UI."""
+        """Issues a one-time code for signing in to the web UI."""
 
     @_abc_1.abstractmethod
     def SignIn(
@@ -156,7 +172,9 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.SignInRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.SignInResponse, _abc.Awaitable[_ca_pb2.SignInResponse]]:
-        """Exchanges a code for a token. In this call and the next two, a user reaches only that user's own sessions."""
+        """Exchanges a sign-in code for a session token. In SignIn, CheckSessions and SignOut, users can access only their own
+        sessions.
+        """
 
     @_abc_1.abstractmethod
     def CheckSessions(
@@ -164,7 +182,7 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.CheckSessionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.CheckSessionsResponse, _abc.Awaitable[_ca_pb2.CheckSessionsResponse]]:
-        """Returns the sessions of tokens. Needs no quorum for those that the manager knows."""
+        """Looks up the web UI session of each token. Needs no quorum for the sessions that this manager already knows."""
 
     @_abc_1.abstractmethod
     def SignOut(

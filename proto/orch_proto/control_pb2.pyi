@@ -90,7 +90,7 @@ class _EventLevel:
 class _EventLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventLevel.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     EVENT_LEVEL_DETAIL: _EventLevel.ValueType  # 0
-    """a step on the way, such as a task that is being prepared"""
+    """an intermediate step, such as a task that is being prepared"""
     EVENT_LEVEL_CHANGE: _EventLevel.ValueType  # 1
     """somebody or orch changed something"""
     EVENT_LEVEL_SUCCESS: _EventLevel.ValueType  # 2
@@ -101,7 +101,7 @@ class _EventLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventLevel
 class EventLevel(_EventLevel, metaclass=_EventLevelEnumTypeWrapper): ...
 
 EVENT_LEVEL_DETAIL: EventLevel.ValueType  # 0
-"""a step on the way, such as a task that is being prepared"""
+"""an intermediate step, such as a task that is being prepared"""
 EVENT_LEVEL_CHANGE: EventLevel.ValueType  # 1
 """somebody or orch changed something"""
 EVENT_LEVEL_SUCCESS: EventLevel.ValueType  # 2
@@ -122,7 +122,7 @@ class _EventTierEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventTier.V
     EVENT_TIER_CHANGES: _EventTier.ValueType  # 3
 
 class EventTier(_EventTier, metaclass=_EventTierEnumTypeWrapper):
-    """Events compete for space only within their tier."""
+    """The classes of stored events. Events compete for storage space only with other events of the same tier."""
 
 EVENT_TIER_UNSPECIFIED: EventTier.ValueType  # 0
 EVENT_TIER_DETAILS: EventTier.ValueType  # 1
@@ -196,7 +196,7 @@ class ApplyStackRequest(_message.Message):
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
-    """The manager sets this to the caller's name."""
+    """Who deploys the stack. The manager sets this to the caller's name."""
     prune: _builtins.bool
     """Remove the stack's objects that are not in the spec."""
     if_release: _builtins.int
@@ -204,9 +204,11 @@ class ApplyStackRequest(_message.Message):
     resolve_image: _builtins.str
     """When to resolve tags to digests: "always", "changed" (only if the image reference changed) or "never"."""
     request_id: _builtins.str
-    """Optional and random. A retry has the same ID, so that it does not run the stack's jobs again."""
+    """An optional random ID that makes the request idempotent: a retry has the same ID, and does not run the stack's jobs
+    again.
+    """
     confirm_grants: _builtins.bool
-    """If a grant needs confirmation, change nothing and return only the grants."""
+    """If true and any Grant needs confirmation, the request changes nothing and returns only the grants."""
     if_absent: _builtins.bool
     """Apply only if the stack does not exist."""
     atomic_timeout_ms: _builtins.int
@@ -219,15 +221,19 @@ class ApplyStackRequest(_message.Message):
 
     @_builtins.property
     def rollback(self) -> Global___StackRollback:
-        """Deploy a release from the stack's history. Of `spec`, only the name counts."""
+        """If set, deploys a release from the stack's history. Only the name in `spec` is then used."""
 
     @_builtins.property
     def inactive_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the services that are in the file, but in no active profile. `prune` keeps them and what they use."""
+        """The names of the services that are in the stack file, but in no active profile. `prune` keeps these services and
+        the objects that they use.
+        """
 
     @_builtins.property
     def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
-        """Stored for the stack if the request succeeds. They are not part of its releases, and a plan does not compare them."""
+        """Registry logins, which are stored for the stack if the request succeeds. They are not part of its releases, and a
+        plan does not compare them.
+        """
 
     def __init__(
         self,
@@ -264,11 +270,11 @@ class StackRollback(_message.Message):
     KEEP_SECRETS_FIELD_NUMBER: _builtins.int
     RUN_JOBS_FIELD_NUMBER: _builtins.int
     to_release: _builtins.int
-    """0 stands for the last successful release before the current one."""
+    """The release to restore. 0 means the last successful release before the current one."""
     force: _builtins.bool
-    """Also restore an unsuccessful release."""
+    """Restore the release even if it was not successful."""
     keep_secrets: _builtins.bool
-    """Keep the present content of the secrets."""
+    """Keep the current content of the secrets instead of restoring it."""
     run_jobs: _builtins.bool
     """Run the restored jobs and one-shot tasks again."""
     def __init__(
@@ -296,9 +302,11 @@ class DiffStackRequest(_message.Message):
     TO_RELEASE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     from_release: _builtins.int
-    """0 stands for the release that a rollback would restore, or else the current one."""
+    """The older side of the comparison. 0 means the release that a rollback would restore or, if there is none or the
+    stack has been rolled back, the current release.
+    """
     to_release: _builtins.int
-    """0 stands for what runs."""
+    """The newer side of the comparison. 0 means what is currently deployed."""
     def __init__(
         self,
         *,
@@ -342,7 +350,7 @@ Global___DiffStackResponse: _TypeAlias = DiffStackResponse  # noqa: Y015
 
 @_typing.final
 class Grant(_message.Message):
-    """A privilege beyond the default policy that a service has because an administrator wrote it."""
+    """A privilege beyond the default policy, such as a bind mount, that a service gets because an administrator deploys it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -354,10 +362,10 @@ class Grant(_message.Message):
     service: _builtins.str
     privilege: _builtins.str
     is_new: _builtins.bool
-    """The stored service does not have it."""
+    """Whether the currently stored service lacks the privilege."""
     is_root_equivalent: _builtins.bool
     needs_confirmation: _builtins.bool
-    """It is new and root-equivalent."""
+    """Whether the user must confirm the privilege, because it is both new and root-equivalent."""
     def __init__(
         self,
         *,
@@ -419,7 +427,7 @@ class ObjectChange(_message.Message):
     id: _builtins.str
     name: _builtins.str
     remark: _builtins.str
-    """For people: when or how the change takes effect, if that is not obvious."""
+    """A note for the user on when or how the change takes effect, if that is not obvious."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldChange]: ...
     def __init__(
@@ -442,7 +450,7 @@ Global___ObjectChange: _TypeAlias = ObjectChange  # noqa: Y015
 
 @_typing.final
 class PlacementPlan(_message.Message):
-    """A dry run of the scheduler for one service."""
+    """The result of a dry run of the scheduler for one service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -482,13 +490,13 @@ class PlacementPlan(_message.Message):
     explanation: _builtins.str
     """Why some tasks cannot be placed, such as "insufficient memory on 2 nodes"."""
     replaced: _builtins.int
-    """Existing tasks that the update replaces."""
+    """The number of existing tasks that the update replaces."""
     stopped: _builtins.int
-    """Existing tasks that stop without a replacement."""
+    """The number of existing tasks that stop without a replacement."""
     stop_first_reason: _builtins.str
     """Why some old tasks stop before their replacements start, although the service asks for start-first."""
     stops_at_canary: _builtins.bool
-    """The update stops at its canaries, and the other figures describe only that step."""
+    """Whether the update pauses after starting its canaries. If so, the other figures describe only that step."""
     @_builtins.property
     def by_node(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     @_builtins.property
@@ -526,9 +534,9 @@ class LeavingTask(_message.Message):
     NEW_NODE_FIELD_NUMBER: _builtins.int
     IS_REPLACED_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
-    """0 for a global service."""
+    """The task's slot, or 0 for a global service."""
     node: _builtins.str
-    """The names of its node, if it has one, and of the node that its replacement finds, if any."""
+    """The name of the task's node, if it has one, and of the node that its replacement would get, if any."""
     new_node: _builtins.str
     is_replaced: _builtins.bool
     def __init__(
@@ -634,10 +642,10 @@ class SetStackStoppedRequest(_message.Message):
     STOP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     stop: _builtins.bool
-    """False starts them."""
+    """True stops the services, and false starts them."""
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Names with or without the stack's prefix. Empty: the whole stack."""
+        """The services' names, with or without the stack's prefix. Empty means the whole stack."""
 
     def __init__(
         self,
@@ -668,7 +676,7 @@ class SetStackStoppedResponse(_message.Message):
 
     @_builtins.property
     def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Those of them that were not in the requested state already."""
+        """The subset of `services` that was not already in the requested state."""
 
     def __init__(
         self,
@@ -753,7 +761,7 @@ Global___RemoveStackVolumeRequest: _TypeAlias = RemoveStackVolumeRequest  # noqa
 
 @_typing.final
 class StackVolume(_message.Message):
-    """One node's copy of a stack's volume. Without a keep_reason or an obstacle, it is deleted."""
+    """One node's copy of a stack's volume. The copy is deleted with the stack if both keep_reason and obstacle are empty."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -767,9 +775,9 @@ class StackVolume(_message.Message):
     node: _builtins.str
     """The node's name."""
     keep_reason: _builtins.str
-    """Why it does not go with the stack."""
+    """Why the copy is kept when the stack is removed."""
     obstacle: _builtins.str
-    """Why it cannot be deleted now, although it should go."""
+    """Why the copy cannot be deleted now, although there is no reason to keep it."""
     def __init__(
         self,
         *,
@@ -844,7 +852,7 @@ class ListTrafficRequest(_message.Message):
 
     SERVICE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """A name or ID. Empty for all services."""
+    """A service's name or ID. Empty means all services."""
     def __init__(
         self,
         *,
@@ -886,11 +894,13 @@ class ListTrafficResponse(_message.Message):
     AUTOSCALING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteTraffic]:
-        """Every route that leads to tasks, by host and path."""
+        """The traffic of every route that leads to tasks, one entry for each host and path."""
 
     @_builtins.property
     def autoscaling(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the ID of each autoscaled service that runs: its usage, its target and why it has its replica count."""
+        """For each running autoscaled service, by its ID: a text that gives its usage, its target and the reason for its
+        replica count.
+        """
 
     def __init__(
         self,
@@ -941,11 +951,13 @@ class RouteTraffic(_message.Message):
     path: _builtins.str
     @_builtins.property
     def total(self) -> Global___Traffic:
-        """Includes the requests that reached no task."""
+        """All requests of the route, including those that reached no task."""
 
     @_builtins.property
     def revisions(self) -> _containers.MessageMap[_builtins.int, Global___Traffic]:
-        """By the spec_version of the tasks. All count from the first request of the latest revision."""
+        """The requests of each revision, by the spec_version of its tasks. All counters start at the first request to the
+        latest revision.
+        """
 
     def __init__(
         self,
@@ -974,10 +986,10 @@ class Traffic(_message.Message):
     ERRORS_PER_SECOND_FIELD_NUMBER: _builtins.int
     IN_FLIGHT_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
-    """The requests since this leader took over, and those of them that got a status of 500 or above."""
+    """The number of requests since this leader took over, and how many of them got a 5xx status."""
     errors: _builtins.int
     requests_per_second: _builtins.float
-    """The averages of the last 30 seconds."""
+    """The rates of requests and of 5xx responses, averaged over the last 30 seconds."""
     errors_per_second: _builtins.float
     in_flight: _builtins.int
     """The requests that were open at the nodes' last reports, including WebSockets and queued requests."""
@@ -1011,12 +1023,12 @@ class AddReceiverRequest(_message.Message):
     ONLY_CRITICAL_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     name: _builtins.str
-    """By default, the kind of receiver: "slack", "webhook", "webhook-2"."""
+    """The receiver's name. By default, it is derived from the kind of receiver: "slack", "webhook", "webhook-2"."""
     heartbeat: _builtins.bool
     only_critical: _builtins.bool
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """See Receiver. The stacks need not exist yet."""
+        """Filters on what the receiver is notified of; see Receiver. The stacks need not exist yet."""
 
     def __init__(
         self,
@@ -1163,7 +1175,7 @@ Global___ListLoginsResponse: _TypeAlias = ListLoginsResponse  # noqa: Y015
 
 @_typing.final
 class LoginSummary(_message.Message):
-    """A login without its credentials. It is the cluster's unless it names a stack or a service."""
+    """A stored registry login, without its credentials. It belongs to the cluster unless `stack` or `service` is set."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1237,7 +1249,7 @@ Global___RemoveLoginResponse: _TypeAlias = RemoveLoginResponse  # noqa: Y015
 class GetRequest(_message.Message):
     """---- objects ---------------------------------------------------------------------------------------
 
-    `reference` is an ID, a unique ID prefix or a name.
+    Asks for one object. `reference` is an ID, a unique ID prefix or a name.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1331,8 +1343,8 @@ class ListRequest(_message.Message):
     brief: _builtins.bool
     """Omit the data of configs, and the environment, command, labels and annotations of tasks' containers."""
     changed_since: _builtins.str
-    """For clients that keep a copy: list only the objects that were written after this ListResponse.revision.
-    If it is empty or comes from another manager process, all objects are listed.
+    """For clients that cache the objects: list only the objects that were written after this ListResponse.revision. If
+    the value is empty or comes from another manager process, all objects are listed.
     """
     task_counts: _builtins.bool
     """For services: return `ListResponse.task_counts` in place of the objects, in one page."""
@@ -1395,30 +1407,30 @@ class ListResponse(_message.Message):
     TASK_COUNTS_FIELD_NUMBER: _builtins.int
     DATASTORE_FULL_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """Empty on the last page."""
+    """The page_token with which to request the next page. Empty on the last page."""
     index: _builtins.int
     """The Raft index that the response reflects."""
     revision: _builtins.str
-    """Set if changed_since is set. Identifies the current state; if it equals changed_since, no object of any kind has
-    changed.
+    """A token that identifies the current state, set only if the request has changed_since. If it equals changed_since,
+    no object of any kind has changed.
     """
     is_delta: _builtins.bool
-    """If changed_since is set and differs from the revision, the first page says which objects the client must drop.
-    With is_delta, they are those in removed_ids, of which it may not know all.
+    """If changed_since is set and differs from `revision`, the first page tells the client which cached objects to drop.
+    If is_delta is true, the client drops the objects in removed_ids, which may include IDs that it has never seen.
     """
     datastore_full: _builtins.bool
-    """Whether the datastore is full, so that what nodes report is not being stored."""
+    """Whether the datastore is full, in which case the nodes' status reports are not being stored."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]: ...
     @_builtins.property
     def removed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Otherwise, these are the IDs of all matching objects, oldest first."""
+        """If is_delta is false: the IDs of all matching objects, oldest first. The client drops every other object."""
 
     @_builtins.property
     def task_counts(self) -> _containers.MessageMap[_builtins.str, Global___TaskCounts]:
-        """By the ID of each matching service; see ListRequest.task_counts."""
+        """The task counts of each matching service, by service ID; see ListRequest.task_counts."""
 
     def __init__(
         self,
@@ -1443,7 +1455,7 @@ Global___ListResponse: _TypeAlias = ListResponse  # noqa: Y015
 
 @_typing.final
 class TaskCounts(_message.Message):
-    """The tasks of one service, by what they are doing."""
+    """The number of one service's tasks in each condition."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1475,14 +1487,14 @@ class TaskCounts(_message.Message):
     running: _builtins.int
     """Running tasks on reachable nodes, of any revision, including those that are stopping."""
     up_to_date: _builtins.int
-    """Those of `running` that have the current spec and are meant to keep running."""
+    """The running tasks that have the current spec and are meant to keep running."""
     stopping: _builtins.int
-    """Those of `running` that have been told to stop."""
+    """The running tasks that have been told to stop."""
     unreachable: _builtins.int
     """Tasks that should run, but whose node is down."""
     @_builtins.property
     def job_slots(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """For a job, the slots of its current run by state: active, retry, completed or failed."""
+        """For a job: the number of slots of its current run in each state ("active", "retry", "completed" or "failed")."""
 
     def __init__(
         self,
@@ -1557,7 +1569,9 @@ class CreateRequest(_message.Message):
     def spec(self) -> Global___Spec: ...
     @_builtins.property
     def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
-        """Services only: stored for the service's stack, or else for the service, if the request succeeds."""
+        """Services only: registry logins, which are stored if the request succeeds. They belong to the service's stack, or to
+        the service if it has no stack.
+        """
 
     def __init__(
         self,
@@ -1583,7 +1597,7 @@ class CreateResponse(_message.Message):
     def object(self) -> _objects_pb2.Object: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Doubts about the images that were chosen for a service."""
+        """Warnings about the images that were chosen for a service."""
 
     def __init__(
         self,
@@ -1641,7 +1655,9 @@ class UpdateRequest(_message.Message):
     def spec(self) -> Global___Spec: ...
     @_builtins.property
     def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
-        """Services only: stored for the service's stack, or else for the service, if the request succeeds."""
+        """Services only: registry logins, which are stored if the request succeeds. They belong to the service's stack, or to
+        the service if it has no stack.
+        """
 
     def __init__(
         self,
@@ -1709,9 +1725,13 @@ class RemoveRequest(_message.Message):
     reference: _builtins.str
     force: _builtins.bool
     container_only: _builtins.bool
-    """For a finished task: set `container_removed`. The task stays, because restart policies and jobs count it."""
+    """For a finished task: remove only its container, by setting `container_removed`. The task stays, because restart
+    policies and jobs count it.
+    """
     volumes: _builtins.bool
-    """For a standalone container: wait until it is gone, and remove its anonymous volumes unless others use them."""
+    """For a standalone container: wait until it is gone, and remove its anonymous volumes unless other containers use
+    them.
+    """
     rejoin: _builtins.bool
     """For a worker that is down: revoke its certificate, but keep the node until a host joins under its name."""
     if_down: _builtins.bool
@@ -1744,15 +1764,15 @@ class NodeRemovalPlan(_message.Message):
     LOST_VOLUMES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def losses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The warnings about data."""
+        """Warnings about data that the removal would lose."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The other warnings."""
+        """All other warnings."""
 
     @_builtins.property
     def lost_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes whose tasks would wait for a restore."""
+        """The volumes that would be lost with the node. Their tasks would wait for a restore."""
 
     def __init__(
         self,
@@ -1805,14 +1825,16 @@ class SetTeamRequest(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     adopt: _builtins.bool
-    """Give the team the administrators' objects that have its names, including the reserved ones."""
+    """Transfer to the team the administrators' objects whose names fall under the team's names, including reserved names."""
     force: _builtins.bool
     """Accept new privileges that make the team's members administrators."""
     @_builtins.property
     def team(self) -> _specs_pb2.Team: ...
     @_builtins.property
     def previous(self) -> _specs_pb2.Team:
-        """The team as the client has read it. Absent if it is new. The request fails if that is out of date."""
+        """The team as the client has read it, or unset for a new team. The request fails if the stored team has changed
+        since.
+        """
 
     @_builtins.property
     def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1843,7 +1865,7 @@ class RemoveTeamRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     force: _builtins.bool
-    """Give its stacks, services and containers to the administrators, instead of refusing."""
+    """Transfer the team's stacks, services and containers to the administrators, instead of refusing to remove the team."""
     def __init__(
         self,
         *,
@@ -1866,7 +1888,7 @@ class TeamChange(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def transferred(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What has changed its owner, such as "stack shop"."""
+        """The objects whose owner has changed, such as "stack shop"."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1929,13 +1951,13 @@ class TeamSummary(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     tasks: _builtins.int
-    """What its services count towards the quota."""
+    """The tasks and memory that the team's services count towards its quota."""
     memory_bytes: _builtins.int
     @_builtins.property
     def team(self) -> _specs_pb2.Team: ...
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of its users. Empty unless the caller is an administrator."""
+        """The names of the team's members. Empty unless the caller is an administrator."""
 
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1966,7 +1988,7 @@ class ServiceScale(_message.Message):
     service: _builtins.str
     replicas: _builtins.int
     version_index: _builtins.int
-    """As in UpdateRequest. 0 skips the check."""
+    """Meta.version_index of the service that the change was based on. 0 skips the check."""
     def __init__(
         self,
         *,
@@ -2062,7 +2084,7 @@ class PlannedMove(_message.Message):
     MOVE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     task_name: _builtins.str
-    """Such as "shop_web.2"."""
+    """The task's name, such as "shop_web.2"."""
     service_name: _builtins.str
     from_node_name: _builtins.str
     @_builtins.property
@@ -2086,7 +2108,7 @@ Global___PlannedMove: _TypeAlias = PlannedMove  # noqa: Y015
 
 @_typing.final
 class StayingTasks(_message.Message):
-    """Tasks of one service that cannot move."""
+    """The tasks of one service that a rebalance cannot move, and why."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2119,7 +2141,7 @@ class RebalanceResponse(_message.Message):
     STAYING_FIELD_NUMBER: _builtins.int
     WAS_IN_PROGRESS_FIELD_NUMBER: _builtins.int
     was_in_progress: _builtins.bool
-    """The moves belong to an earlier request."""
+    """Whether `moves` are the unfinished moves of an earlier request, in which case no new moves were queued."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedMove]: ...
     @_builtins.property
@@ -2152,18 +2174,18 @@ class WatchRequest(_message.Message):
     STALE_FIELD_NUMBER: _builtins.int
     BATCHED_FIELD_NUMBER: _builtins.int
     brief: _builtins.bool
-    """As in ListRequest."""
+    """Omit the data of configs and the bulky fields of tasks, like ListRequest.brief."""
     down_nodes: _builtins.bool
-    """Of nodes, report those that are down or cease to be, whatever the filters."""
+    """For nodes, ignore the filters and watch only the nodes that are down, including when they come back up."""
     stale: _builtins.bool
-    """Accept the manager's own copy, even if it has no quorum."""
+    """Allow the manager to answer from its own copy of the state, even without a quorum."""
     batched: _builtins.bool
-    """Send consecutive events with the same action as one, in `WatchEvent.objects` and with the index of the last.
-    A message for each object costs several times as much.
+    """Combine consecutive events with the same action into one message, which has `WatchEvent.objects` and the index of
+    the last event. Sending one message per object costs several times as much.
     """
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.ObjectKind.ValueType]:
-        """Empty: all kinds."""
+        """The kinds of object to watch. Empty means all kinds."""
 
     @_builtins.property
     def filters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]: ...
@@ -2199,7 +2221,7 @@ class WatchEvent(_message.Message):
     def object(self) -> _objects_pb2.Object: ...
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]:
-        """In place of `object`; see WatchRequest.batched."""
+        """The objects of a batch of events, in place of `object`; see WatchRequest.batched."""
 
     def __init__(
         self,
@@ -2289,7 +2311,7 @@ class AuditLogRequest(_message.Message):
     LOCAL_ONLY_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     local_only: _builtins.bool
-    """Do not ask the other managers."""
+    """Return only this manager's records, without asking the other managers."""
     @_builtins.property
     def cursors(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """From the previous response: the last sequence number seen, by the node ID of each manager."""
@@ -2361,7 +2383,7 @@ Global___AuditLogResponse: _TypeAlias = AuditLogResponse  # noqa: Y015
 
 @_typing.final
 class AuditRecord(_message.Message):
-    """docs/reference/audit.md describes the fields."""
+    """One record of the audit log. docs/reference/audit.md describes the fields."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2425,7 +2447,9 @@ Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
 
 @_typing.final
 class EventsRequest(_message.Message):
-    """With `follow`, past events are only sent if `since_unix_ms`, `last` or `after_position` is set."""
+    """Selects the events to stream. With `follow`, past events are sent only if `since_unix_ms`, `last` or `after_position`
+    is set.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2442,12 +2466,14 @@ class EventsRequest(_message.Message):
     """Resume after the event with this position."""
     until_unix_ms: _builtins.int
     last: _builtins.int
-    """Only this many of the past events, the newest."""
+    """If not 0, send only this many of the past events, choosing the newest."""
     min_level: Global___EventLevel.ValueType
     follow: _builtins.bool
     """Continue with new events."""
     until_position: _builtins.int
-    """Set by a manager that fills a gap. It gets what the other one has up to here, with `swarm_events`."""
+    """Set by a manager that fills a gap in its own events from another manager. The response has the events up to this
+    position, including their `swarm_events`.
+    """
     @_builtins.property
     def filters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]: ...
     def __init__(
@@ -2533,7 +2559,9 @@ class ObjectEvent(_message.Message):
     action: _builtins.str
     id: _builtins.str
     name: _builtins.str
-    """For a task, and for what it mounts or joins, the name of its service."""
+    """The object's name. For a task, and for the volumes that it mounts or the networks that it joins, this is the name
+    of the task's service.
+    """
     stack: _builtins.str
     team: _builtins.str
     """The team that owned the object. Empty for the administrators."""
@@ -2647,21 +2675,21 @@ class ClusterEvent(_message.Message):
     """The team that owned the object. Empty for the administrators."""
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Where they apply: the names of the "stack" and the "service", the stack's release at the time (under the key
-        "version"), the ID of the "node" and the "node_name".
+        """The event's context, as far as it applies: the names of the "stack" and the "service", the stack's release at the
+        time (under the key "version"), the ID of the "node" and the "node_name".
         """
 
     @_builtins.property
     def gap(self) -> Global___EventGap:
-        """Set if the action is "gap": events up to this one's position and time are missing."""
+        """Set if the action is "gap", which means that events up to this event's position and time are missing."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The labels of an object other than a task."""
+        """The object's labels, unless the object is a task."""
 
     @_builtins.property
     def swarm_events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectEvent]:
-        """The same change as `docker events` shows it. Only between managers."""
+        """The same change in the form that `docker events` shows. It is sent only between managers."""
 
     def __init__(
         self,
@@ -2703,7 +2731,9 @@ class EventGap(_message.Message):
     since_unix_ms: _builtins.int
     @_builtins.property
     def budget(self) -> Global___EventBudget:
-        """Set if the events were deleted: from this budget for lack of space, or if it is empty, because of their age."""
+        """Set if the missing events were deleted. It names the budget that ran out of space, or is an empty message if the
+        events were deleted because of their age.
+        """
 
     def __init__(
         self,
@@ -2722,7 +2752,9 @@ Global___EventGap: _TypeAlias = EventGap  # noqa: Y015
 
 @_typing.final
 class EventBudget(_message.Message):
-    """The events of a tier, or those of one owner in it."""
+    """A group of stored events from which the oldest are deleted to free space: a whole tier, or one owner's events in a
+    tier.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2730,8 +2762,8 @@ class EventBudget(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     tier: Global___EventTier.ValueType
     owner: _builtins.str
-    """The first word of the names of stacks and other objects. Empty for nodes and the cluster, and absent for all
-    owners.
+    """The owner, which is the first word of the name of a stack or other object. Empty for the events of nodes and the
+    cluster, and unset for all owners.
     """
     def __init__(
         self,
@@ -2751,7 +2783,9 @@ Global___EventBudget: _TypeAlias = EventBudget  # noqa: Y015
 
 @_typing.final
 class EventCoverage(_message.Message):
-    """What a manager's stored events cover: the log up to an index and a time, except for the gaps."""
+    """Which part of the cluster's history a manager's stored events cover: the log up to an index and a time, except for
+    the gaps.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2785,7 +2819,8 @@ class ClusterInfoRequest(_message.Message):
 
     ALL_MANAGERS_FIELD_NUMBER: _builtins.int
     all_managers: _builtins.bool
-    """Add what the other managers find wrong with etcd. Each has its own certificate and network path.
+    """Include the problems with etcd that the other managers have found. They may differ, because each manager has its
+    own certificate and network path.
     Safe: it is ignored unless the caller may see the datastore.
     """
     def __init__(
@@ -2803,7 +2838,7 @@ Global___ClusterInfoRequest: _TypeAlias = ClusterInfoRequest  # noqa: Y015
 
 @_typing.final
 class DatastoreEndpoint(_message.Message):
-    """What one endpoint of etcd last reported."""
+    """The last known status of one etcd endpoint."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2818,9 +2853,9 @@ class DatastoreEndpoint(_message.Message):
     QUOTA_BYTES_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     problem: _builtins.str
-    """Why it cannot be used. Empty if it is healthy. The other fields are only set if it answered."""
+    """Why the endpoint cannot be used, or empty if it is healthy. The other fields are set only if the endpoint answered."""
     member_id: _builtins.str
-    """In hexadecimal, as etcdctl prints it."""
+    """The etcd member's ID in hexadecimal, as etcdctl prints it."""
     leader: _builtins.bool
     version: _builtins.str
     latency_us: _builtins.int
@@ -2828,9 +2863,9 @@ class DatastoreEndpoint(_message.Message):
     size_bytes: _builtins.int
     """The size of the database file, which counts against the quota."""
     in_use_bytes: _builtins.int
-    """The part of it that defragmentation cannot free."""
+    """The part of size_bytes that defragmentation cannot free."""
     quota_bytes: _builtins.int
-    """0 if etcd does not report it."""
+    """etcd's storage quota, or 0 if etcd does not report it."""
     def __init__(
         self,
         *,
@@ -2854,7 +2889,7 @@ Global___DatastoreEndpoint: _TypeAlias = DatastoreEndpoint  # noqa: Y015
 
 @_typing.final
 class DatastoreFinding(_message.Message):
-    """Something that is wrong with etcd or with the access to it."""
+    """A problem with etcd, or with a manager's access to it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2864,14 +2899,14 @@ class DatastoreFinding(_message.Message):
     NOTE_FIELD_NUMBER: _builtins.int
     MANAGERS_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
-    """access, space, member, tolerance, latency, tls, certificate or manager."""
+    """What the finding is about: "access", "space", "member", "tolerance", "latency", "tls", "certificate" or "manager"."""
     what: _builtins.str
     advice: _builtins.str
     note: _builtins.bool
-    """It is only worth knowing."""
+    """Whether the finding is only informational."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the managers that found it."""
+        """The names of the managers that reported the finding."""
 
     def __init__(
         self,
@@ -2905,9 +2940,9 @@ class DatastoreInfo(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     members: _builtins.int
-    """etcd's voting members. 0 until etcd has answered."""
+    """The number of etcd's voting members. 0 until etcd has answered."""
     tolerates: _builtins.int
-    """How many more of them can fail."""
+    """How many more members can fail before etcd loses its quorum."""
     full: _builtins.bool
     certificate_expiry_unix_ms: _builtins.int
     """When this manager's client certificate expires. 0 without one."""
@@ -2953,7 +2988,9 @@ class RaftMemberStatus(_message.Message):
     learner: _builtins.bool
     reachable: _builtins.bool
     match_index: _builtins.int
-    """Not set on etcd, where managers have no log of their own."""
+    """The last log index that is known to be replicated to this member. Not set with etcd, where managers have no log of
+    their own.
+    """
     hostname: _builtins.str
     def __init__(
         self,
@@ -3053,7 +3090,9 @@ class ClusterInfoResponse(_message.Message):
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
-    """0 if this manager has not read the state yet. It then knows no members, nodes or tasks."""
+    """The log index of this manager's state. 0 if it has not read the state yet, in which case it knows no members, nodes
+    or tasks.
+    """
     tolerates: _builtins.int
     """How many more managers can fail while the cluster still accepts changes."""
     stacks: _builtins.int
@@ -3066,7 +3105,7 @@ class ClusterInfoResponse(_message.Message):
     team: _builtins.str
     """The caller's team, if any."""
     managers_needed: _builtins.int
-    """How many of the voting managers must be alive: a majority, or one on etcd."""
+    """How many of the voting managers must be alive: a majority with the embedded datastore, or one with etcd."""
     no_leader_reason: _builtins.str
     """Why there is no leader, and what to do about it."""
     no_leader_advice: _builtins.str
@@ -3088,51 +3127,57 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def datastore(self) -> Global___DatastoreInfo:
-        """Only on etcd, and only for administrators."""
+        """The health of etcd. Set only if the cluster uses etcd and the caller is an administrator."""
 
     @_builtins.property
     def unusable_copies(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.VolumeCopy]:
-        """The first few that the caller may see. They are orphaned, diverged or lost copies, and the files of forgotten
-        containers.
+        """Copies of volumes that tasks cannot use: orphaned, diverged or lost copies, and the files of forgotten containers.
+        Only the first few that the caller may see are listed.
         """
 
     @_builtins.property
     def networks_with_reconcile_error(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
     @_builtins.property
     def volumes_without_usable_copy(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes among unusable_copies that have no copy which their tasks could mount."""
+        """The volumes in unusable_copies that have no current copy which their tasks could mount."""
 
     @_builtins.property
     def troubled_backups(self) -> _containers.RepeatedCompositeFieldContainer[_backups_pb2.BackupRecord]:
-        """The first few that the caller may see, of those that have failed, are damaged or are overdue."""
+        """The backups that have failed, are damaged or are overdue. Only the first few that the caller may see are listed."""
 
     @_builtins.property
     def failover_troubles(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailoverTrouble]:
-        """Only the leader knows them."""
+        """The volumes that could not fail over automatically. Only the leader knows them."""
 
     @_builtins.property
     def leased_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first volumes whose tasks need a leader to answer."""
+        """The first few volumes that have a failover lease. Without a leader, the tasks that mount them are fenced."""
 
     @_builtins.property
     def uncopied_images(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncopiedImage]:
-        """The first few. Members of teams get none."""
+        """The first few images that exist on only one node. Empty for team members."""
 
     @_builtins.property
     def expiring_users(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.User]:
-        """The first few whose last certificate is about to expire, or has expired. Only administrators see others."""
+        """The first few users whose last certificate is about to expire or has expired. Only administrators see users other
+        than themselves.
+        """
 
     @_builtins.property
     def removed_trusted_networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the trusted networks that have been removed. Members of teams get none."""
+        """The names of the trusted networks that have been removed. Empty for team members."""
 
     @_builtins.property
     def troubled_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeProtection]:
-        """The first few that the caller may see, of those that await a conversion, or whose standby is unsound or needed."""
+        """The volumes that await a conversion, lack a recent standby, or have a standby while their own node is down. Only
+        the first few that the caller may see are listed.
+        """
 
     @_builtins.property
     def blocked_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The hosts of the caller's team that admit nobody, because a forward-auth service outside the team cannot answer."""
+        """The host names of the caller's team that refuse all requests, because a forward-auth service outside the team
+        cannot answer.
+        """
 
     def __init__(
         self,
@@ -3179,7 +3224,7 @@ Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
 
 @_typing.final
 class VolumeProtection(_message.Message):
-    """A current or lost copy, and what the policies of its volume ask for."""
+    """A current or lost copy of a volume, with the standby and backups that the volume's policies ask for."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3190,7 +3235,7 @@ class VolumeProtection(_message.Message):
     standby_ms: _builtins.int
     has_backup: _builtins.bool
     needs_conversion: _builtins.bool
-    """It has yet to be copied to btrfs, or back."""
+    """Whether the copy has yet to be converted to btrfs, or back from btrfs."""
     @_builtins.property
     def copy(self) -> _objects_pb2.VolumeCopy: ...
     def __init__(
@@ -3211,7 +3256,7 @@ Global___VolumeProtection: _TypeAlias = VolumeProtection  # noqa: Y015
 
 @_typing.final
 class FailoverTrouble(_message.Message):
-    """A volume with `failover` that the leader would not switch to its standby."""
+    """A volume with `failover` that the leader cannot switch to its standby automatically, and why."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3223,13 +3268,13 @@ class FailoverTrouble(_message.Message):
     STANDBY_NODE_ID_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     node_id: _builtins.str
-    """The node that has its data."""
+    """The node that has the volume's current copy."""
     why: _builtins.str
     is_due: _builtins.bool
-    """That node is silent, so a person must decide now."""
+    """Whether that node has stopped responding, so that an operator must decide now."""
     has_lease_ended: _builtins.bool
     standby_node_id: _builtins.str
-    """Empty if it has no standby."""
+    """The node that has the standby. Empty if the volume has no standby."""
     def __init__(
         self,
         *,
@@ -3261,7 +3306,7 @@ class UncopiedImage(_message.Message):
     id: _builtins.str
     name: _builtins.str
     node_id: _builtins.str
-    """The node that has it."""
+    """The only node that has the image."""
     why: _builtins.str
     def __init__(
         self,
@@ -3325,7 +3370,7 @@ Global___BackupPart: _TypeAlias = BackupPart  # noqa: Y015
 
 @_typing.final
 class BackupHeader(_message.Message):
-    """The metadata of a backup. The data that follows is a snapshot of the store."""
+    """The metadata of a backup of the cluster's state. The data parts that follow it are a snapshot of the store."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3457,7 +3502,7 @@ class UnlockKeyResponse(_message.Message):
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_MANAGERS_FIELD_NUMBER: _builtins.int
     unlock_key: _builtins.str
-    """"ORCHKEY-1-…"; empty when autolock is off."""
+    """The unlock key, "ORCHKEY-1-…". Empty when autolock is off."""
     @_builtins.property
     def unconfirmed_managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """After a change: the host names of the managers that did not confirm it. They may still need the previous key."""
@@ -3486,10 +3531,12 @@ class MigrateRequest(_message.Message):
     overwrite_datastore: _builtins.bool
     """Replaces the state of a former cluster at the datastore's prefix."""
     keep_compaction: _builtins.bool
-    """On a cluster that uses etcd, ignore `datastore.skip_compaction`."""
+    """If the cluster already uses etcd, keep its current compaction setting and ignore `datastore.skip_compaction`."""
     @_builtins.property
     def datastore(self) -> _datastore_pb2.DatastoreSpec:
-        """Without endpoints, the embedded datastore. On a cluster that uses etcd, an empty prefix or file stays as it is."""
+        """The datastore to move to. A spec without endpoints means the embedded datastore. If the cluster already uses etcd,
+        an empty prefix or file path keeps its current value.
+        """
 
     def __init__(
         self,
@@ -3518,7 +3565,7 @@ class MigrateResponse(_message.Message):
     prefix: _builtins.str
     @_builtins.property
     def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Where the state is now. Both are empty for the embedded datastore."""
+        """The etcd endpoints and prefix where the state is now. Both are empty for the embedded datastore."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -3553,7 +3600,7 @@ class CallNodesRequest(_message.Message):
     def call(self) -> _node_pb2.NodeCall: ...
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """If set, only those of the ready nodes that have one of these IDs."""
+        """If set, only the ready nodes with these IDs are called."""
 
     def __init__(
         self,
@@ -3679,7 +3726,7 @@ class ExecStart(_message.Message):
     CALL_FIELD_NUMBER: _builtins.int
     TASK_CALL_FIELD_NUMBER: _builtins.int
     target: _builtins.str
-    """Service, "service.slot" or task."""
+    """The task to run in: a service, "service.slot" or a task."""
     @_builtins.property
     def call(self) -> _node_pb2.ExecCall: ...
     @_builtins.property
@@ -3753,7 +3800,7 @@ Global___SendToNodeRequest: _TypeAlias = SendToNodeRequest  # noqa: Y015
 
 @_typing.final
 class VolumeTransfer(_message.Message):
-    """Nodes are given by name or ID."""
+    """Describes an export, import, move, evacuation, restore or failover of volumes. Nodes are given by name or ID."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3765,30 +3812,34 @@ class VolumeTransfer(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         KIND_UNSPECIFIED: VolumeTransfer._Kind.ValueType  # 0
         KIND_EXPORT: VolumeTransfer._Kind.ValueType  # 1
-        """The archive is returned in data frames."""
+        """Reads the volume as an archive, which is returned in data frames."""
         KIND_IMPORT: VolumeTransfer._Kind.ValueType  # 2
-        """The archive follows in data frames, after `ready`."""
+        """Fills the volume from an archive, which the client sends in data frames after `ready`."""
         KIND_MOVE: VolumeTransfer._Kind.ValueType  # 3
         KIND_EVACUATE: VolumeTransfer._Kind.ValueType  # 4
         """Moves all volumes off `source`, each to a node that is eligible for the tasks that mount it."""
         KIND_RESTORE: VolumeTransfer._Kind.ValueType  # 5
-        """Like an import, from the backup target."""
+        """Fills the volume from a backup at the backup target, in the same way as an import."""
         KIND_FAILOVER: VolumeTransfer._Kind.ValueType  # 6
-        """Like a restore, from the standby. If the volume's node answers, it is a move to the standby's node."""
+        """Makes the volume's standby its current copy. If the volume's node still answers, this is a move to the standby's
+        node.
+        """
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: VolumeTransfer.Kind.ValueType  # 0
     KIND_EXPORT: VolumeTransfer.Kind.ValueType  # 1
-    """The archive is returned in data frames."""
+    """Reads the volume as an archive, which is returned in data frames."""
     KIND_IMPORT: VolumeTransfer.Kind.ValueType  # 2
-    """The archive follows in data frames, after `ready`."""
+    """Fills the volume from an archive, which the client sends in data frames after `ready`."""
     KIND_MOVE: VolumeTransfer.Kind.ValueType  # 3
     KIND_EVACUATE: VolumeTransfer.Kind.ValueType  # 4
     """Moves all volumes off `source`, each to a node that is eligible for the tasks that mount it."""
     KIND_RESTORE: VolumeTransfer.Kind.ValueType  # 5
-    """Like an import, from the backup target."""
+    """Fills the volume from a backup at the backup target, in the same way as an import."""
     KIND_FAILOVER: VolumeTransfer.Kind.ValueType  # 6
-    """Like a restore, from the standby. If the volume's node answers, it is a move to the standby's node."""
+    """Makes the volume's standby its current copy. If the volume's node still answers, this is a move to the standby's
+    node.
+    """
 
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -3803,7 +3854,7 @@ class VolumeTransfer(_message.Message):
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
-    """The node whose copy is read or replaced. Required only if there are several."""
+    """The node whose copy is read or replaced. Required only if the volume has several copies."""
     target: _builtins.str
     """The node that gets the data. If it is empty, the leader chooses."""
     force: _builtins.bool
@@ -3811,13 +3862,17 @@ class VolumeTransfer(_message.Message):
     Failover: accept the loss of whatever was written after the standby's snapshot.
     """
     at_unix_ms: _builtins.int
-    """Restore: use the newest backup that is not later than this. 0: the newest of all."""
+    """Restore: use the newest backup that is not later than this time. 0 means the newest of all."""
     new_name: _builtins.str
     """Restore: fill a new volume with this name instead."""
     snapshot_id: _builtins.str
-    """Failover: accept the loss of what was written after this snapshot, and after no other."""
+    """Failover: accept the loss of what was written after this snapshot. The consent does not extend to any other
+    snapshot.
+    """
     replaced_archive: _builtins.str
-    """Export: the name of an earlier archive that this one is to replace. A copy that is out of use is then refused."""
+    """Export: the name of an existing archive that the new archive would overwrite. If it is set, the export of a copy
+    that is out of use is refused, because the existing archive may be all that is left of other data.
+    """
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Evacuate: nodes that must not get a volume, because they are drained too."""
@@ -3855,22 +3910,24 @@ class RestorePlan(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
     snapshot_id: _builtins.str
-    """Failover: the snapshot that the caller must accept. Empty if nothing is lost."""
+    """Failover: the standby's snapshot, which the caller must confirm in VolumeTransfer.snapshot_id. Empty if no writes
+    would be lost.
+    """
     summary: _builtins.str
-    """Failover: says what is lost, and why."""
+    """Failover: a text that says what would be lost, and why."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.TransferredVolume]:
         """What the restore would report. The name in `kept_as` has the time of the plan instead of that of the restore."""
 
     @_builtins.property
     def stopped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The services and containers whose tasks are stopped and started again."""
+        """The services and containers whose tasks the restore would stop and start again."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def backup_times_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The times of the last backups that the request allows, oldest first."""
+        """The times of the most recent backups that the request could restore, oldest first."""
 
     def __init__(
         self,
@@ -4028,7 +4085,7 @@ class DnsZoneSummary(_message.Message):
     name: _builtins.str
     provider: _builtins.str
     hosts: _builtins.int
-    """The routed hosts in it that have no certificate of their own."""
+    """The number of routed host names in the zone that have no certificate of their own."""
     updated_at_unix_ms: _builtins.int
     @_builtins.property
     def resolvers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -4057,7 +4114,7 @@ class RemoveDnsZoneRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     force: _builtins.bool
-    """Remove it even if it has hosts."""
+    """Remove the zone even if it has routed host names."""
     def __init__(
         self,
         *,

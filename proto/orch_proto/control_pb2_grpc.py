@@ -336,7 +336,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DiffStack(self, request, context):
-        """Compares two releases of a stack, or one with what runs.
+        """Compares two releases of a stack, or a release with what is currently deployed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -349,14 +349,15 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListStackVolumes(self, request, context):
-        """Says which volumes may be deleted with a stack, which may be gone already.
+        """Lists the copies of a stack's volumes, and says which may be deleted with the stack. The stack may already have
+        been removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveStackVolume(self, request, context):
-        """Deletes one of them after the stack's removal, unless it must be kept by now.
+        """Deletes a volume of a stack that has been removed, unless there is now a reason to keep the volume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -434,21 +435,23 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Rebalance(self, request, context):
-        """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those.
+        """Queues task moves that spread replicas evenly over the nodes. While the moves of an earlier request are unfinished,
+        it only returns those moves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetTeam(self, request, context):
-        """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that.
+        """Creates a team, or replaces its permissions and quota. Fails if an existing service or a running task would violate
+        the new settings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTeams(self, request, context):
-        """A member of a team gets only that team.
+        """Lists the teams. A team member gets only their own team.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -468,14 +471,14 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """Streams past events, then one without an action that only carries a position, and then new events.
+        """Streams past events, then a marker event that has a position but no action, and then new events.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ObjectEvents(self, request, context):
-        """Streams the same events in Swarm's terms. Does not require a quorum.
+        """Streams the same events as Events, in the form that `docker events` uses in a swarm. Does not require a quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -509,7 +512,8 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetUnlockKey(self, request, context):
-        """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator.
+        """GetUnlockKey returns the unlock key, and UnlockKey turns autolock on or off or rotates the key. Autolock encrypts
+        each manager's data encryption key with the unlock key, which the operator keeps.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -522,22 +526,23 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def WaitSealed(self, request, context):
-        """Waits until this manager would need the current unlock key after a restart.
-        A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+        """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
+        after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Migrate(self, request, context):
-        """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat.
+        """Moves the cluster's state to another datastore, and returns when all managers use that datastore. The call is
+        idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetLogin(self, request, context):
-        """Stores the cluster's login for a registry, in place of an earlier one.
+        """Stores the cluster's login for a registry, replacing any earlier login.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -556,7 +561,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetDnsZone(self, request, context):
-        """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one.
+        """Checks the credentials with a DNS zone's provider, and stores the zone, replacing any zone of the same name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -608,7 +613,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetBackupTarget(self, request, context):
-        """Tests a target for backups from every ready node, and then stores it.
+        """Tests a backup target from every ready node, and then stores it as the cluster's target.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -627,30 +632,31 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RunBackups(self, request, context):
-        """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
-        `result`.
-        One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+        """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+        then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
+        further errors are sent as warnings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckBackups(self, request, context):
-        """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository.
+        """Reads and verifies backup repositories. It streams the same messages as RunBackups, where `saved` is the newest
+        backup of an undamaged repository.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResumeBackups(self, request, context):
-        """Ends the pause that follows a restore of the cluster.
+        """Resumes backups and schedules, which are paused after the cluster has been restored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTraffic(self, request, context):
-        """Returns the requests of each route on all nodes, which the leader keeps in memory.
+        """Returns the request counts and rates of each route, summed over all nodes. The leader keeps them in memory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -684,14 +690,16 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferVolume(self, request_iterator, context):
-        """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was.
+        """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
+        copy, the volume stays as it was.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PlanRestore(self, request, context):
-        """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space.
+        """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
+        space.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

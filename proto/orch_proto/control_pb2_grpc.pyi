@@ -42,12 +42,14 @@ class ControlStub:
     PlanStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.ApplyStackRequest, _control_pb2.PlanStackResponse]
     """Performs a dry run of ApplyStack."""
     DiffStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]
-    """Compares two releases of a stack, or one with what runs."""
+    """Compares two releases of a stack, or a release with what is currently deployed."""
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]
     ListStackVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]
-    """Says which volumes may be deleted with a stack, which may be gone already."""
+    """Lists the copies of a stack's volumes, and says which may be deleted with the stack. The stack may already have
+    been removed.
+    """
     RemoveStackVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackVolumeRequest, _control_pb2.StackVolumesResponse]
-    """Deletes one of them after the stack's removal, unless it must be kept by now."""
+    """Deletes a volume of a stack that has been removed, unless there is now a reason to keep the volume."""
     SetStackStopped: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.SetStackStoppedResponse]
     """Stops a stack or some of its services for maintenance, or starts them again."""
     PlanSetStackStopped: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.PlanStackResponse]
@@ -65,18 +67,22 @@ class ControlStub:
     PlanNodeRemoval: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]
     """Performs a dry run of the Remove of a node."""
     Rebalance: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]
-    """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
+    """Queues task moves that spread replicas evenly over the nodes. While the moves of an earlier request are unfinished,
+    it only returns those moves.
+    """
     SetTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]
-    """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that."""
+    """Creates a team, or replaces its permissions and quota. Fails if an existing service or a running task would violate
+    the new settings.
+    """
     ListTeams: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]
-    """A member of a team gets only that team."""
+    """Lists the teams. A team member gets only their own team."""
     RemoveTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
-    """Streams past events, then one without an action that only carries a position, and then new events."""
+    """Streams past events, then a marker event that has a position but no action, and then new events."""
     ObjectEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]
-    """Streams the same events in Swarm's terms. Does not require a quorum."""
+    """Streams the same events as Events, in the form that `docker events` uses in a swarm. Does not require a quorum."""
     AuditLog: _grpc.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]
@@ -85,20 +91,24 @@ class ControlStub:
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]
-    """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator."""
+    """GetUnlockKey returns the unlock key, and UnlockKey turns autolock on or off or rotates the key. Autolock encrypts
+    each manager's data encryption key with the unlock key, which the operator keeps.
+    """
     UnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]
     WaitSealed: _grpc.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]
-    """Waits until this manager would need the current unlock key after a restart.
-    A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+    """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
+    after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
     """
     Migrate: _grpc.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]
-    """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
+    """Moves the cluster's state to another datastore, and returns when all managers use that datastore. The call is
+    idempotent.
+    """
     SetLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]
-    """Stores the cluster's login for a registry, in place of an earlier one."""
+    """Stores the cluster's login for a registry, replacing any earlier login."""
     ListLogins: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]
     RemoveLogin: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveLoginRequest, _control_pb2.RemoveLoginResponse]
     SetDnsZone: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetDnsZoneRequest, _control_pb2.SetDnsZoneResponse]
-    """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one."""
+    """Checks the credentials with a DNS zone's provider, and stores the zone, replacing any zone of the same name."""
     ListDnsZones: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListDnsZonesRequest, _control_pb2.ListDnsZonesResponse]
     RemoveDnsZone: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveDnsZoneRequest, _control_pb2.RemoveDnsZoneResponse]
     SetExternalAccount: _grpc.UnaryUnaryMultiCallable[_control_pb2.SetExternalAccountRequest, _control_pb2.SetExternalAccountResponse]
@@ -110,20 +120,22 @@ class ControlStub:
     TestReceivers: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReceiverRequest, _control_pb2.ReceiversResponse]
     """Sends a test message to one receiver, or without a name to all, and returns the results."""
     SetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
-    """Tests a target for backups from every ready node, and then stores it."""
+    """Tests a backup target from every ready node, and then stores it as the cluster's target."""
     GetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
     ListBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]
     RunBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
-    """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
-    `result`.
-    One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+    """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+    then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
+    further errors are sent as warnings.
     """
     CheckBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
-    """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository."""
+    """Reads and verifies backup repositories. It streams the same messages as RunBackups, where `saved` is the newest
+    backup of an undamaged repository.
+    """
     ResumeBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ResumeBackupsRequest, _backups_pb2.ResumeBackupsResponse]
-    """Ends the pause that follows a restore of the cluster."""
+    """Resumes backups and schedules, which are paused after the cluster has been restored."""
     ListTraffic: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTrafficRequest, _control_pb2.ListTrafficResponse]
-    """Returns the requests of each route on all nodes, which the leader keeps in memory."""
+    """Returns the request counts and rates of each route, summed over all nodes. The leader keeps them in memory."""
     CallNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _grpc.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]
@@ -132,9 +144,13 @@ class ControlStub:
     SendToNode: _grpc.StreamStreamMultiCallable[_control_pb2.SendToNodeRequest, _node_pb2.RelayOutput]
     """Relays an image operation, such as load, import or build, and its data to a node."""
     TransferVolume: _grpc.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]
-    """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
+    """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
+    copy, the volume stays as it was.
+    """
     PlanRestore: _grpc.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.RestorePlan]
-    """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space."""
+    """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
+    space.
+    """
 
 @_typing.type_check_only
 class ControlAsyncStub(ControlStub):
@@ -144,12 +160,14 @@ class ControlAsyncStub(ControlStub):
     PlanStack: _aio.UnaryUnaryMultiCallable[_control_pb2.ApplyStackRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
     """Performs a dry run of ApplyStack."""
     DiffStack: _aio.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]  # type: ignore[assignment]
-    """Compares two releases of a stack, or one with what runs."""
+    """Compares two releases of a stack, or a release with what is currently deployed."""
     RemoveStack: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]  # type: ignore[assignment]
     ListStackVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
-    """Says which volumes may be deleted with a stack, which may be gone already."""
+    """Lists the copies of a stack's volumes, and says which may be deleted with the stack. The stack may already have
+    been removed.
+    """
     RemoveStackVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackVolumeRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
-    """Deletes one of them after the stack's removal, unless it must be kept by now."""
+    """Deletes a volume of a stack that has been removed, unless there is now a reason to keep the volume."""
     SetStackStopped: _aio.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.SetStackStoppedResponse]  # type: ignore[assignment]
     """Stops a stack or some of its services for maintenance, or starts them again."""
     PlanSetStackStopped: _aio.UnaryUnaryMultiCallable[_control_pb2.SetStackStoppedRequest, _control_pb2.PlanStackResponse]  # type: ignore[assignment]
@@ -167,18 +185,22 @@ class ControlAsyncStub(ControlStub):
     PlanNodeRemoval: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.NodeRemovalPlan]  # type: ignore[assignment]
     """Performs a dry run of the Remove of a node."""
     Rebalance: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceRequest, _control_pb2.RebalanceResponse]  # type: ignore[assignment]
-    """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
+    """Queues task moves that spread replicas evenly over the nodes. While the moves of an earlier request are unfinished,
+    it only returns those moves.
+    """
     SetTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.SetTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
-    """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that."""
+    """Creates a team, or replaces its permissions and quota. Fails if an existing service or a running task would violate
+    the new settings.
+    """
     ListTeams: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTeamsRequest, _control_pb2.ListTeamsResponse]  # type: ignore[assignment]
-    """A member of a team gets only that team."""
+    """Lists the teams. A team member gets only their own team."""
     RemoveTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
-    """Streams past events, then one without an action that only carries a position, and then new events."""
+    """Streams past events, then a marker event that has a position but no action, and then new events."""
     ObjectEvents: _aio.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]  # type: ignore[assignment]
-    """Streams the same events in Swarm's terms. Does not require a quorum."""
+    """Streams the same events as Events, in the form that `docker events` uses in a swarm. Does not require a quorum."""
     AuditLog: _aio.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]  # type: ignore[assignment]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]  # type: ignore[assignment]
@@ -187,20 +209,24 @@ class ControlAsyncStub(ControlStub):
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]  # type: ignore[assignment]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
-    """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator."""
+    """GetUnlockKey returns the unlock key, and UnlockKey turns autolock on or off or rotates the key. Autolock encrypts
+    each manager's data encryption key with the unlock key, which the operator keeps.
+    """
     UnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.UnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
     WaitSealed: _aio.UnaryUnaryMultiCallable[_control_pb2.WaitSealedRequest, _control_pb2.WaitSealedResponse]  # type: ignore[assignment]
-    """Waits until this manager would need the current unlock key after a restart.
-    A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+    """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
+    after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
     """
     Migrate: _aio.UnaryUnaryMultiCallable[_control_pb2.MigrateRequest, _control_pb2.MigrateResponse]  # type: ignore[assignment]
-    """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
+    """Moves the cluster's state to another datastore, and returns when all managers use that datastore. The call is
+    idempotent.
+    """
     SetLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.SetLoginRequest, _control_pb2.SetLoginResponse]  # type: ignore[assignment]
-    """Stores the cluster's login for a registry, in place of an earlier one."""
+    """Stores the cluster's login for a registry, replacing any earlier login."""
     ListLogins: _aio.UnaryUnaryMultiCallable[_control_pb2.ListLoginsRequest, _control_pb2.ListLoginsResponse]  # type: ignore[assignment]
     RemoveLogin: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveLoginRequest, _control_pb2.RemoveLoginResponse]  # type: ignore[assignment]
     SetDnsZone: _aio.UnaryUnaryMultiCallable[_control_pb2.SetDnsZoneRequest, _control_pb2.SetDnsZoneResponse]  # type: ignore[assignment]
-    """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one."""
+    """Checks the credentials with a DNS zone's provider, and stores the zone, replacing any zone of the same name."""
     ListDnsZones: _aio.UnaryUnaryMultiCallable[_control_pb2.ListDnsZonesRequest, _control_pb2.ListDnsZonesResponse]  # type: ignore[assignment]
     RemoveDnsZone: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveDnsZoneRequest, _control_pb2.RemoveDnsZoneResponse]  # type: ignore[assignment]
     SetExternalAccount: _aio.UnaryUnaryMultiCallable[_control_pb2.SetExternalAccountRequest, _control_pb2.SetExternalAccountResponse]  # type: ignore[assignment]
@@ -212,20 +238,22 @@ class ControlAsyncStub(ControlStub):
     TestReceivers: _aio.UnaryUnaryMultiCallable[_control_pb2.ReceiverRequest, _control_pb2.ReceiversResponse]  # type: ignore[assignment]
     """Sends a test message to one receiver, or without a name to all, and returns the results."""
     SetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
-    """Tests a target for backups from every ready node, and then stores it."""
+    """Tests a backup target from every ready node, and then stores it as the cluster's target."""
     GetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
     ListBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
     RunBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
-    """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
-    `result`.
-    One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+    """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+    then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
+    further errors are sent as warnings.
     """
     CheckBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
-    """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository."""
+    """Reads and verifies backup repositories. It streams the same messages as RunBackups, where `saved` is the newest
+    backup of an undamaged repository.
+    """
     ResumeBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.ResumeBackupsRequest, _backups_pb2.ResumeBackupsResponse]  # type: ignore[assignment]
-    """Ends the pause that follows a restore of the cluster."""
+    """Resumes backups and schedules, which are paused after the cluster has been restored."""
     ListTraffic: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTrafficRequest, _control_pb2.ListTrafficResponse]  # type: ignore[assignment]
-    """Returns the requests of each route on all nodes, which the leader keeps in memory."""
+    """Returns the request counts and rates of each route, summed over all nodes. The leader keeps them in memory."""
     CallNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.CallNodesRequest, _control_pb2.CallNodesResponse]  # type: ignore[assignment]
     """Sends a short request to one node or to all ready nodes."""
     Logs: _aio.UnaryStreamMultiCallable[_control_pb2.LogsRequest, _node_pb2.LogLines]  # type: ignore[assignment]
@@ -234,9 +262,13 @@ class ControlAsyncStub(ControlStub):
     SendToNode: _aio.StreamStreamMultiCallable[_control_pb2.SendToNodeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
     """Relays an image operation, such as load, import or build, and its data to a node."""
     TransferVolume: _aio.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
-    """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
+    """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
+    copy, the volume stays as it was.
+    """
     PlanRestore: _aio.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.RestorePlan]  # type: ignore[assignment]
-    """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space."""
+    """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
+    space.
+    """
 
 class ControlServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -261,7 +293,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.DiffStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.DiffStackResponse, _abc.Awaitable[_control_pb2.DiffStackResponse]]:
-        """Compares two releases of a stack, or one with what runs."""
+        """Compares two releases of a stack, or a release with what is currently deployed."""
 
     @_abc_1.abstractmethod
     def RemoveStack(
@@ -276,7 +308,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListStackVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.StackVolumesResponse, _abc.Awaitable[_control_pb2.StackVolumesResponse]]:
-        """Says which volumes may be deleted with a stack, which may be gone already."""
+        """Lists the copies of a stack's volumes, and says which may be deleted with the stack. The stack may already have
+        been removed.
+        """
 
     @_abc_1.abstractmethod
     def RemoveStackVolume(
@@ -284,7 +318,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveStackVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.StackVolumesResponse, _abc.Awaitable[_control_pb2.StackVolumesResponse]]:
-        """Deletes one of them after the stack's removal, unless it must be kept by now."""
+        """Deletes a volume of a stack that has been removed, unless there is now a reason to keep the volume."""
 
     @_abc_1.abstractmethod
     def SetStackStopped(
@@ -374,7 +408,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RebalanceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RebalanceResponse, _abc.Awaitable[_control_pb2.RebalanceResponse]]:
-        """Queues the moves that rebalance replicas. While earlier ones are unfinished, it only returns those."""
+        """Queues task moves that spread replicas evenly over the nodes. While the moves of an earlier request are unfinished,
+        it only returns those moves.
+        """
 
     @_abc_1.abstractmethod
     def SetTeam(
@@ -382,7 +418,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.SetTeamRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.TeamChange, _abc.Awaitable[_control_pb2.TeamChange]]:
-        """Creates a team, or replaces its permissions and quota. Fails if a service or a running task would exceed that."""
+        """Creates a team, or replaces its permissions and quota. Fails if an existing service or a running task would violate
+        the new settings.
+        """
 
     @_abc_1.abstractmethod
     def ListTeams(
@@ -390,7 +428,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListTeamsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListTeamsResponse, _abc.Awaitable[_control_pb2.ListTeamsResponse]]:
-        """A member of a team gets only that team."""
+        """Lists the teams. A team member gets only their own team."""
 
     @_abc_1.abstractmethod
     def RemoveTeam(
@@ -413,7 +451,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.EventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ClusterEvent], _abc.AsyncIterator[_control_pb2.ClusterEvent]]:
-        """Streams past events, then one without an action that only carries a position, and then new events."""
+        """Streams past events, then a marker event that has a position but no action, and then new events."""
 
     @_abc_1.abstractmethod
     def ObjectEvents(
@@ -421,7 +459,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ObjectEventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ObjectEvent], _abc.AsyncIterator[_control_pb2.ObjectEvent]]:
-        """Streams the same events in Swarm's terms. Does not require a quorum."""
+        """Streams the same events as Events, in the form that `docker events` uses in a swarm. Does not require a quorum."""
 
     @_abc_1.abstractmethod
     def AuditLog(
@@ -460,7 +498,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetUnlockKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UnlockKeyResponse, _abc.Awaitable[_control_pb2.UnlockKeyResponse]]:
-        """Manages autolock, which encrypts each manager's data encryption key with a key held by the operator."""
+        """GetUnlockKey returns the unlock key, and UnlockKey turns autolock on or off or rotates the key. Autolock encrypts
+        each manager's data encryption key with the unlock key, which the operator keeps.
+        """
 
     @_abc_1.abstractmethod
     def UnlockKey(
@@ -475,8 +515,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.WaitSealedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.WaitSealedResponse, _abc.Awaitable[_control_pb2.WaitSealedResponse]]:
-        """Waits until this manager would need the current unlock key after a restart.
-        A leader of 0.2.0 calls this on upgraded managers, so it keeps its name.
+        """Waits until a change of the unlock key has taken effect on this manager, so that it would need the current key
+        after a restart. The method keeps its name because a leader of version 0.2.0 calls it on upgraded managers.
         """
 
     @_abc_1.abstractmethod
@@ -485,7 +525,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.MigrateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.MigrateResponse, _abc.Awaitable[_control_pb2.MigrateResponse]]:
-        """Moves the state to another datastore, and returns when all managers use it. It is safe to repeat."""
+        """Moves the cluster's state to another datastore, and returns when all managers use that datastore. The call is
+        idempotent.
+        """
 
     @_abc_1.abstractmethod
     def SetLogin(
@@ -493,7 +535,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.SetLoginRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.SetLoginResponse, _abc.Awaitable[_control_pb2.SetLoginResponse]]:
-        """Stores the cluster's login for a registry, in place of an earlier one."""
+        """Stores the cluster's login for a registry, replacing any earlier login."""
 
     @_abc_1.abstractmethod
     def ListLogins(
@@ -515,7 +557,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.SetDnsZoneRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.SetDnsZoneResponse, _abc.Awaitable[_control_pb2.SetDnsZoneResponse]]:
-        """Signs in at a DNS zone's provider, and stores the zone in place of an earlier one."""
+        """Checks the credentials with a DNS zone's provider, and stores the zone, replacing any zone of the same name."""
 
     @_abc_1.abstractmethod
     def ListDnsZones(
@@ -575,7 +617,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.SetBackupTargetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.BackupTargetResponse, _abc.Awaitable[_backups_pb2.BackupTargetResponse]]:
-        """Tests a target for backups from every ready node, and then stores it."""
+        """Tests a backup target from every ready node, and then stores it as the cluster's target."""
 
     @_abc_1.abstractmethod
     def GetBackupTarget(
@@ -597,9 +639,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.BackupSelection,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
-        """Backs up now, and continues if the client leaves. Streams `image_transfer`, `saved` and `warning`, and then
-        `result`.
-        One failure does not stop the others. The call then ends with the first error, and the further ones are warnings.
+        """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+        then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
+        further errors are sent as warnings.
         """
 
     @_abc_1.abstractmethod
@@ -608,7 +650,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.BackupSelection,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
-        """Reads and verifies repositories. It streams like RunBackups: `saved` is the newest backup of a sound repository."""
+        """Reads and verifies backup repositories. It streams the same messages as RunBackups, where `saved` is the newest
+        backup of an undamaged repository.
+        """
 
     @_abc_1.abstractmethod
     def ResumeBackups(
@@ -616,7 +660,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.ResumeBackupsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.ResumeBackupsResponse, _abc.Awaitable[_backups_pb2.ResumeBackupsResponse]]:
-        """Ends the pause that follows a restore of the cluster."""
+        """Resumes backups and schedules, which are paused after the cluster has been restored."""
 
     @_abc_1.abstractmethod
     def ListTraffic(
@@ -624,7 +668,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListTrafficRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListTrafficResponse, _abc.Awaitable[_control_pb2.ListTrafficResponse]]:
-        """Returns the requests of each route on all nodes, which the leader keeps in memory."""
+        """Returns the request counts and rates of each route, summed over all nodes. The leader keeps them in memory."""
 
     @_abc_1.abstractmethod
     def CallNodes(
@@ -663,7 +707,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_control_pb2.TransferVolumeRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
-        """Exports, imports or moves a volume. Cancelling the call before the switch leaves the volume as it was."""
+        """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
+        copy, the volume stays as it was.
+        """
 
     @_abc_1.abstractmethod
     def PlanRestore(
@@ -671,6 +717,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.TransferVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RestorePlan, _abc.Awaitable[_control_pb2.RestorePlan]]:
-        """Performs a dry run of a restore. It lists the backups, but checks neither their data nor the node's free space."""
+        """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
+        space.
+        """
 
 def add_ControlServicer_to_server(servicer: ControlServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -133,7 +133,9 @@ class NodeInfoResponse(_message.Message):
     error: _builtins.str
     advertise_address: _builtins.str
     knows_all_containers: _builtins.bool
-    """Whether a container that the daemon does not list is certainly not on this node. A reboot erases its records."""
+    """Whether the daemon's list of containers is complete, so that an unlisted container is certainly not on this node.
+    It may be false at startup, because a reboot erases the daemon's records.
+    """
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -186,7 +188,7 @@ class InitClusterRequest(_message.Message):
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     @_builtins.property
     def datastore(self) -> _datastore_pb2.DatastoreSpec:
-        """Keeps the state in etcd."""
+        """If set, the cluster keeps its state in this etcd instead of the embedded datastore."""
 
     def __init__(
         self,
@@ -254,7 +256,7 @@ class JoinClusterRequest(_message.Message):
     data_path_address: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
     datastore_cert_file: _builtins.str
-    """This node's client certificate for etcd, if it is not at the same paths as that of the other managers."""
+    """The paths of this node's client certificate and key for etcd, if they differ from the paths on the other managers."""
     datastore_key_file: _builtins.str
     def __init__(
         self,
@@ -429,7 +431,7 @@ class RestoreClusterRequest(_message.Message):
     """Replaces the state of a former cluster at the datastore's prefix."""
     @_builtins.property
     def datastore(self) -> _datastore_pb2.DatastoreSpec:
-        """Keeps the state in etcd."""
+        """If set, the cluster keeps its state in this etcd instead of the embedded datastore."""
 
     def __init__(
         self,
@@ -459,7 +461,7 @@ class RestoreClusterResponse(_message.Message):
     node_id: _builtins.str
     cluster_id: _builtins.str
     state_time_unix_ms: _builtins.int
-    """The moment of the state, if this call has restored it from a target."""
+    """When the restored state was backed up, if this call has restored it from a backup target."""
     def __init__(
         self,
         *,
@@ -486,16 +488,18 @@ class RestoreFromTargetRequest(_message.Message):
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     recovery_key: _builtins.str
     keep_nodes: _builtins.bool
-    """As after a restore from a file. Otherwise the nodes are removed, and their volumes are lost."""
+    """Keep the old cluster's nodes, as a restore from a file does. Otherwise the nodes are removed, and their volumes are
+    lost.
+    """
     at_unix_ms: _builtins.int
-    """Use the last state up to this second. 0: the newest."""
+    """Restore the last state that was saved up to this second. 0 means the newest."""
     @_builtins.property
     def options(self) -> Global___RestoreClusterRequest:
-        """Without data."""
+        """The addresses and datastore of the restored cluster. Its `data` stays empty."""
 
     @_builtins.property
     def target(self) -> _backups_pb2.BackupTarget:
-        """It replaces the target in the state."""
+        """The target to restore from. It replaces the backup target that is recorded in the restored state."""
 
     def __init__(
         self,
@@ -528,7 +532,7 @@ class RestoreProgress(_message.Message):
     def transfer(self) -> _node_pb2.ImageTransfer: ...
     @_builtins.property
     def result(self) -> Global___RestoreClusterResponse:
-        """The last report."""
+        """The result, which is the last message of the stream."""
 
     def __init__(
         self,

@@ -130,7 +130,8 @@ class DaemonServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RecoverCluster(self, request, context):
-        """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin.
+        """Recovers from a loss of quorum by making this manager the only one. It keeps its state, and the other managers must
+        rejoin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -144,15 +145,15 @@ class DaemonServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RestoreFromTarget(self, request, context):
-        """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
-        cluster already, it only loads the images that are missing.
+        """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
+        needs. If this node is already a manager of that cluster, the call only loads the missing images.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Shutdown(self, request, context):
-        """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state.
+        """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -42,15 +42,17 @@ class DaemonStub:
     """Stops the node's tasks and removes its cluster state."""
     UnlockCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.UnlockClusterRequest, _daemon_pb2.UnlockClusterResponse]
     RecoverCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RecoverClusterRequest, _daemon_pb2.RecoverClusterResponse]
-    """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin."""
+    """Recovers from a loss of quorum by making this manager the only one. It keeps its state, and the other managers must
+    rejoin.
+    """
     RestoreCluster: _grpc.StreamUnaryMultiCallable[_daemon_pb2.RestoreClusterRequest, _daemon_pb2.RestoreClusterResponse]
     """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
     RestoreFromTarget: _grpc.UnaryStreamMultiCallable[_daemon_pb2.RestoreFromTargetRequest, _daemon_pb2.RestoreProgress]
-    """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
-    cluster already, it only loads the images that are missing.
+    """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
+    needs. If this node is already a manager of that cluster, the call only loads the missing images.
     """
     Shutdown: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ShutdownRequest, _daemon_pb2.ShutdownResponse]
-    """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state."""
+    """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state."""
 
 @_typing.type_check_only
 class DaemonAsyncStub(DaemonStub):
@@ -65,15 +67,17 @@ class DaemonAsyncStub(DaemonStub):
     """Stops the node's tasks and removes its cluster state."""
     UnlockCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.UnlockClusterRequest, _daemon_pb2.UnlockClusterResponse]  # type: ignore[assignment]
     RecoverCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RecoverClusterRequest, _daemon_pb2.RecoverClusterResponse]  # type: ignore[assignment]
-    """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin."""
+    """Recovers from a loss of quorum by making this manager the only one. It keeps its state, and the other managers must
+    rejoin.
+    """
     RestoreCluster: _aio.StreamUnaryMultiCallable[_daemon_pb2.RestoreClusterRequest, _daemon_pb2.RestoreClusterResponse]  # type: ignore[assignment]
     """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
     RestoreFromTarget: _aio.UnaryStreamMultiCallable[_daemon_pb2.RestoreFromTargetRequest, _daemon_pb2.RestoreProgress]  # type: ignore[assignment]
-    """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
-    cluster already, it only loads the images that are missing.
+    """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
+    needs. If this node is already a manager of that cluster, the call only loads the missing images.
     """
     Shutdown: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ShutdownRequest, _daemon_pb2.ShutdownResponse]  # type: ignore[assignment]
-    """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state."""
+    """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state."""
 
 class DaemonServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -127,7 +131,9 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.RecoverClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.RecoverClusterResponse, _abc.Awaitable[_daemon_pb2.RecoverClusterResponse]]:
-        """Recovers from a loss of quorum by making this manager the only one. It keeps its state; the others must rejoin."""
+        """Recovers from a loss of quorum by making this manager the only one. It keeps its state, and the other managers must
+        rejoin.
+        """
 
     @_abc_1.abstractmethod
     def RestoreCluster(
@@ -143,8 +149,8 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.RestoreFromTargetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_daemon_pb2.RestoreProgress], _abc.AsyncIterator[_daemon_pb2.RestoreProgress]]:
-        """Does the same with the newest state at a backup target, after loading its images. If this node is a manager of that
-        cluster already, it only loads the images that are missing.
+        """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
+        needs. If this node is already a manager of that cluster, the call only loads the missing images.
         """
 
     @_abc_1.abstractmethod
@@ -153,6 +159,6 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.ShutdownRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.ShutdownResponse, _abc.Awaitable[_daemon_pb2.ShutdownResponse]]:
-        """Stops the daemon. `remove_everything` also removes its tasks, networks and kernel state."""
+        """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state."""
 
 def add_DaemonServicer_to_server(servicer: DaemonServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

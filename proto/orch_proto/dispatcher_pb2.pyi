@@ -217,14 +217,14 @@ Global___BuildBaseRequest: _TypeAlias = BuildBaseRequest  # noqa: Y015
 
 @_typing.final
 class BuildBaseResponse(_message.Message):
-    """Empty if the cluster has no such image for this node."""
+    """Both fields are empty if the cluster has no such image for this node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
-    """The image, which the node now has. It gets no name there."""
+    """The ID of the image, which the node now has. The image is not tagged on that node."""
     failure: _builtins.str
     """Why the image did not reach the node."""
     def __init__(
@@ -255,7 +255,7 @@ class FetchImageRequest(_message.Message):
     """"sha256:…" of the image's configuration, or "registry/name@sha256:…"."""
     @_builtins.property
     def chains_here(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Chain IDs of the layers that the node has; at most 4,096."""
+        """The chain IDs of the layers that the node already has, and that need not be sent. At most 4,096."""
 
     def __init__(
         self,
@@ -275,7 +275,7 @@ Global___FetchImageRequest: _TypeAlias = FetchImageRequest  # noqa: Y015
 
 @_typing.final
 class FetchImagePart(_message.Message):
-    """A chunk of an archive with the missing layers."""
+    """A chunk of an archive that contains the layers which the node lacks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -284,7 +284,7 @@ class FetchImagePart(_message.Message):
     data: _builtins.bytes
     @_builtins.property
     def source(self) -> Global___ImageSource:
-        """Present in a part without data that precedes the archive."""
+        """The node that sends the image. Set only in a part without data that precedes the archive."""
 
     def __init__(
         self,
@@ -343,7 +343,7 @@ class ImageNames(_message.Message):
 
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """"web:1" """
+        """The image's tags, such as "web:1"."""
 
     def __init__(
         self,
@@ -369,7 +369,7 @@ class WantedImagesRequest(_message.Message):
     node_id: _builtins.str
     @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageNames]:
-        """At most 1,000."""
+        """The images that the node has. At most 1,000."""
 
     def __init__(
         self,
@@ -463,7 +463,11 @@ Global___AgentMessage: _TypeAlias = AgentMessage  # noqa: Y015
 
 @_typing.final
 class LeaseRequest(_message.Message):
-    """Sent by a node with marked volumes, or when it is prompted. It sends no other until it has applied the answer."""
+    """Asks the leader to renew the failover leases of a node's volumes. A node *marks* each volume that needs a lease, and
+    fences the tasks that mount it, so that their traffic is blocked when the lease expires.
+    A node sends this request while it has marked volumes, or when the leader prompts it. It sends no further request
+    until it has applied the answer.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -471,14 +475,14 @@ class LeaseRequest(_message.Message):
     FENCED_FIELD_NUMBER: _builtins.int
     IS_RESTARTING_FIELD_NUMBER: _builtins.int
     is_restarting: _builtins.bool
-    """The daemon is about to exit and leave its tasks running, so it wants no leases."""
+    """Whether the daemon is about to exit and leave its tasks running, in which case it wants no leases."""
     @_builtins.property
     def marked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes whose tasks the node fences."""
+        """The marked volumes, whose tasks the node fences."""
 
     @_builtins.property
     def fenced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Those of them whose running tasks all have their fence."""
+        """The marked volumes whose running tasks all have their fence in place."""
 
     def __init__(
         self,
@@ -497,7 +501,9 @@ Global___LeaseRequest: _TypeAlias = LeaseRequest  # noqa: Y015
 
 @_typing.final
 class TrafficReport(_message.Message):
-    """What the proxy has counted since the previous report. A node that serves routes sends one with each heartbeat."""
+    """The requests that a node's proxy has counted since the previous report. A node that serves routes sends a report with
+    each heartbeat.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -507,7 +513,7 @@ class TrafficReport(_message.Message):
     """The time since the previous report."""
     @_builtins.property
     def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteCounts]:
-        """Only those with a figure above 0."""
+        """The counters of the routes. Entries whose counters are all 0 are left out."""
 
     def __init__(
         self,
@@ -542,22 +548,22 @@ class RouteCounts(_message.Message):
     host: _builtins.str
     path: _builtins.str
     spec_version: _builtins.int
-    """0 for all requests of the route. Otherwise those of them that went to tasks of this revision."""
+    """The revision to whose tasks the counted requests went, or 0 if the entry counts all requests of the route."""
     requests: _builtins.int
     errors: _builtins.int
-    """The requests that got a status of 500 or above. For a revision, also the responses that its tasks broke off."""
+    """The requests that got a 5xx status. For a revision, this also includes the responses that its tasks aborted."""
     in_flight: _builtins.int
     """The requests that are open now."""
     successes: _builtins.int
     """For a revision: the responses that began with a status below 500."""
     connection_errors: _builtins.int
-    """For a revision: those of the errors that are not a status from a task.
-    For the route: the clients that left before a task was connected. They are not among the errors.
+    """For a revision: how many of `errors` are failed connections, and not a status that a task returned.
+    For the route: the clients that disconnected before the proxy had connected to a task. They are not in `errors`.
     """
     unanswered: _builtins.int
-    """For a revision: the requests to tasks that hang. They are not among the errors."""
+    """For a revision: the requests to tasks that hang. They are not in `errors`."""
     broken_responses: _builtins.int
-    """For a revision: those of the connection errors that came after a task had accepted the connection."""
+    """For a revision: how many of `connection_errors` happened after a task had accepted the connection."""
     def __init__(
         self,
         *,
@@ -585,7 +591,9 @@ Global___RouteCounts: _TypeAlias = RouteCounts  # noqa: Y015
 
 @_typing.final
 class RequestsQueued(_message.Message):
-    """Requests are waiting for a task of these services. Sent at once, and repeated while they wait."""
+    """Tells the leader that the proxy has queued requests which wait for a task of these services. It is sent at once, and
+    repeated while the requests wait.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -613,7 +621,7 @@ class Applied(_message.Message):
 
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     assignments: _builtins.str
-    """`results_in` of the set."""
+    """The `results_in` of the assignment set that has been applied."""
     def __init__(
         self,
         *,
@@ -629,8 +637,9 @@ Global___Applied: _TypeAlias = Applied  # noqa: Y015
 
 @_typing.final
 class Leaving(_message.Message):
-    """The daemon is about to exit, and the manager ends the session. With a reason, the node has stopped its tasks and is
-    marked DOWN. Without one, they keep running, and the manager gives the next daemon time to adopt them.
+    """Tells the leader that the daemon is about to exit, so that it ends the session. If `reason` is set, the node has
+    stopped its tasks and is marked DOWN. Otherwise the tasks keep running, and the leader gives the next daemon time to
+    adopt them.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -666,7 +675,9 @@ class SessionOpen(_message.Message):
     """The highest leader term that this agent has accepted."""
     version: _builtins.str
     detached_for_ms: _builtins.int
-    """How long ago the agent lost its last leader, or 0 if it has had none. It tells a new leader how late others may be."""
+    """How long ago the agent lost its connection to the previous leader, or 0 if it has never had one. A new leader uses
+    this to estimate how late the other agents may be.
+    """
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
     @_builtins.property
@@ -675,7 +686,7 @@ class SessionOpen(_message.Message):
 
     @_builtins.property
     def topic_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """`EndpointBatch.digest` of the topics that the agent has from its last session."""
+        """The `EndpointBatch.digest` of each topic that the agent still has from its last session."""
 
     def __init__(
         self,
@@ -725,7 +736,7 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
 @_typing.final
 class CpuReport(_message.Message):
-    """The usage of `HeartbeatAck.measured_task_ids` since the previous report."""
+    """The CPU usage of the tasks in `HeartbeatAck.measured_task_ids` since the previous report."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -752,7 +763,7 @@ class CpuReport(_message.Message):
     CORES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cores(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """By task ID."""
+        """The usage in cores, by task ID."""
 
     def __init__(
         self,
@@ -792,8 +803,9 @@ Global___TaskStatusUpdate: _TypeAlias = TaskStatusUpdate  # noqa: Y015
 
 @_typing.final
 class StatusBatch(_message.Message):
-    """Up to 10,000 updates, acknowledged together once committed. Replacements are processed first. An accepted replacement
-    comes back as an assignment. A rejected one comes back as a removal, and the agent stops it.
+    """A batch of up to 10,000 task status updates, which the leader acknowledges together once they are committed. The
+    leader processes `replacements` first. It sends an accepted replacement back as an assignment, and a rejected one as
+    a removal, upon which the agent stops that task.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -807,7 +819,9 @@ class StatusBatch(_message.Message):
     sent_at_unix_ms: _builtins.int
     """The node's clock when it sent the batch. The leader uses it to convert the reported times to its own clock."""
     ack_may_wait: _builtins.bool
-    """The agent sends its next batch without waiting for this acknowledgement, so it may come in an assignment set."""
+    """Whether the agent sends its next batch without waiting for this one's acknowledgement. If so, the leader may
+    piggyback the acknowledgement on an assignment set.
+    """
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskStatusUpdate]: ...
     @_builtins.property
@@ -850,7 +864,7 @@ class Replacement(_message.Message):
     not_before_unix_ms: _builtins.int
     restart_count: _builtins.int
     target_task_id: _builtins.str
-    """For a sidecar: the task whose network it shares, which may have been replaced too."""
+    """For a sidecar: the task whose network namespace it shares. That task may be a replacement too."""
     def __init__(
         self,
         *,
@@ -935,7 +949,9 @@ Global___ManagerMessage: _TypeAlias = ManagerMessage  # noqa: Y015
 
 @_typing.final
 class LeaseAnswer(_message.Message):
-    """A marked volume that is in none of the lists keeps its fence, and its lease runs out."""
+    """The leader's answer to a LeaseRequest. A marked volume that is in none of the lists keeps its fence, and its lease
+    expires.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -945,20 +961,22 @@ class LeaseAnswer(_message.Message):
     LIFTED_FIELD_NUMBER: _builtins.int
     REPLACED_FIELD_NUMBER: _builtins.int
     is_prompt: _builtins.bool
-    """This answers no request, but asks for one."""
+    """If true, this message is not an answer, but prompts the node to send a LeaseRequest."""
     duration_ms: _builtins.int
-    """Counted from when the node sent the request."""
+    """The duration of the renewed leases, counted from when the node sent the request."""
     @_builtins.property
     def renewed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The node marks those that are new to it."""
+        """The volumes whose leases are granted or renewed. The node marks any that it has not marked yet."""
 
     @_builtins.property
     def lifted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The node lifts their fences, and removes their marks."""
+        """The volumes that no longer need a lease. The node lifts their fences and removes their marks."""
 
     @_builtins.property
     def replaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The node's copies are out of use. It removes their marks once their tasks have stopped."""
+        """The volumes whose copy on this node has been replaced and is out of use. The node removes their marks once the
+        tasks that mount them have stopped.
+        """
 
     def __init__(
         self,
@@ -979,8 +997,8 @@ Global___LeaseAnswer: _TypeAlias = LeaseAnswer  # noqa: Y015
 
 @_typing.final
 class TrafficDrained(_message.Message):
-    """No node sends new connections to these tasks any more, so they can be stopped. Without this message, the agent stops
-    them when their stop delay expires.
+    """Tells an agent that no node sends new connections to these tasks any more, so they can be stopped. Without this
+    message, the agent stops the tasks when their stop delay expires.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -988,7 +1006,7 @@ class TrafficDrained(_message.Message):
     TASK_IDS_FIELD_NUMBER: _builtins.int
     AT_ONCE_FIELD_NUMBER: _builtins.int
     at_once: _builtins.bool
-    """The service is being removed, so do not wait for open connections."""
+    """Whether to stop the tasks without waiting for open connections, because their service is being removed."""
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000."""
@@ -1023,7 +1041,7 @@ class SessionOpened(_message.Message):
     cluster_id: _builtins.str
     version: _builtins.str
     nodes: _builtins.int
-    """The number of nodes that are not down. The more there are, the wider agents spread their attempts to connect."""
+    """The number of nodes that are not down. In a larger cluster, agents spread their reconnects over a longer time."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -1051,7 +1069,9 @@ Global___SessionOpened: _TypeAlias = SessionOpened  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
-    """Also sent unsolicited, with sequence 0, when the period or the list of managers may have changed."""
+    """The leader's answer to a heartbeat. It is also sent unsolicited, with sequence 0, when the heartbeat period or the
+    list of managers may have changed.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1065,9 +1085,11 @@ class HeartbeatAck(_message.Message):
     period_ms: _builtins.int
     """The time from now until the next heartbeat. An unsolicited message can only bring that heartbeat forward."""
     cannot_write: _builtins.bool
-    """The leader cannot store this node's statuses, because etcd is full. The node restarts its tasks as if offline."""
+    """Whether the leader cannot store this node's task statuses, because etcd is full. The node then restarts failed
+    tasks itself, as it does when no leader is reachable.
+    """
     nodes: _builtins.int
-    """As in `SessionOpened`."""
+    """The number of nodes that are not down, as in `SessionOpened`."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses of all managers. Empty if they have not changed."""
@@ -1096,7 +1118,7 @@ Global___HeartbeatAck: _TypeAlias = HeartbeatAck  # noqa: Y015
 
 @_typing.final
 class StatusAck(_message.Message):
-    """It also covers all earlier batches."""
+    """Acknowledges that a StatusBatch, and all earlier batches, have been committed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1178,7 +1200,9 @@ Global___RelayDirective: _TypeAlias = RelayDirective  # noqa: Y015
 
 @_typing.final
 class AssignmentSet(_message.Message):
-    """The agent applies a set only if `applies_to` matches its current state. Otherwise it opens a new session."""
+    """The leader's assignments to one node, or the changes to them. The agent applies a set only if `applies_to` matches
+    its current state. Otherwise it opens a new session.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1203,10 +1227,11 @@ class AssignmentSet(_message.Message):
     confirm: _builtins.bool
     """Asks the agent to send `applied` once its network reflects this set."""
     acknowledged_batch: _builtins.int
-    """If it is not 0, it stands for a StatusAck with this number."""
+    """A piggybacked StatusAck for the batch with this number, or 0 for none."""
     leadership_id: _builtins.str
-    """In the last part of a COMPLETE set. Each elected leader draws a new one. No write is lost while it stays the same.
-    A term would not do: a manager whose disk is reverted to a snapshot uses a term again.
+    """A random ID that each newly elected leader picks, sent in the last part of a COMPLETE set. While it stays the same,
+    no write has been lost. The Raft term cannot serve this purpose, because a manager whose disk is reverted to a
+    snapshot reuses a term.
     """
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignmentChange]: ...
@@ -1220,15 +1245,19 @@ class AssignmentSet(_message.Message):
 
     @_builtins.property
     def endpoint_batches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Zstandard frames, each an EndpointBatch. The leader encodes them once for all nodes."""
+        """Updates of service endpoints. Each entry is an EndpointBatch in a Zstandard frame, which the leader encodes only
+        once for all nodes.
+        """
 
     @_builtins.property
     def dropped_topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The node no longer follows these topics, and forgets their contents."""
+        """The topics to which the node is no longer subscribed. It discards their contents."""
 
     @_builtins.property
     def removed_containers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """In the last part of a COMPLETE set. See RemovedContainers."""
+        """The service IDs of the standalone containers that were last removed from this node, sent in the last part of a
+        COMPLETE set. See RemovedContainers.
+        """
 
     def __init__(
         self,
@@ -1257,8 +1286,9 @@ Global___AssignmentSet: _TypeAlias = AssignmentSet  # noqa: Y015
 
 @_typing.final
 class EndpointBatch(_message.Message):
-    """A snapshot of a topic, or its changes. A topic holds the services with the same audience, or the table of peers.
-    Topics and handles are valid within one session.
+    """A snapshot of a topic, or a delta to it. A topic is a group of service endpoints to which the same nodes subscribe,
+    or else the table of peers. Its rows and nodes are identified by numbers called handles. Topic numbers and handles
+    are valid only within one session.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1318,12 +1348,14 @@ class EndpointBatch(_message.Message):
     RENUMBERING_FIELD_NUMBER: _builtins.int
     topic: _builtins.int
     after: _builtins.int
-    """The version that the node must have. Absent in a snapshot, which replaces the topic. What is too large for one
-    batch continues in others, in which it equals `version`.
+    """The version of the topic to which this delta applies. Absent in a snapshot, which replaces the topic. An update
+    that is too large for one batch continues in further batches, in which `after` equals `version`.
     """
     version: _builtins.int
     digest: _builtins.str
-    """Identifies the rows and peers of `version` without their handles, so every leader computes the same one."""
+    """A digest of the topic's rows and peers at `version`. It leaves out the handles, so every leader computes the same
+    digest.
+    """
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceEndpoints]:
         """New and changed services, without their tasks."""
@@ -1338,11 +1370,11 @@ class EndpointBatch(_message.Message):
 
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The handles of rows and nodes."""
+        """The handles of the rows and nodes that have been removed."""
 
     @_builtins.property
     def removed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Their rows go with them."""
+        """The IDs of the services that have been removed from the topic. Their rows are removed too."""
 
     @_builtins.property
     def peers(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
@@ -1352,7 +1384,9 @@ class EndpointBatch(_message.Message):
     def removed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def renumbering(self) -> Global___Renumbering:
-        """In a snapshot, instead of its nodes, rows and peers: the agent takes them from its topic with this `digest`."""
+        """Replaces the nodes, rows and peers in a snapshot if the agent already has a topic with this `digest`. The agent
+        copies them from that topic, and gives them these new handles.
+        """
 
     def __init__(
         self,
@@ -1383,8 +1417,8 @@ Global___EndpointBatch: _TypeAlias = EndpointBatch  # noqa: Y015
 
 @_typing.final
 class Renumbering(_message.Message):
-    """The new handles of a topic's nodes, sorted by ID and address, and then of its rows, sorted by service, task and
-    network.
+    """New handles for the contents of a topic that the agent already has: first for its nodes, sorted by ID and address,
+    and then for its rows, sorted by service, task and network.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1392,7 +1426,7 @@ class Renumbering(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Each is the difference from the previous handle, which compresses well."""
+        """The handles in delta encoding, which compresses well: each is the difference from the previous handle."""
 
     def __init__(
         self,
@@ -1419,7 +1453,7 @@ class RowNode(_message.Message):
     handle: _builtins.int
     id: _builtins.str
     address: _builtins.str
-    """Its data-path address."""
+    """The node's data-path address, at which it receives overlay traffic."""
     def __init__(
         self,
         *,
@@ -1437,7 +1471,9 @@ Global___RowNode: _TypeAlias = RowNode  # noqa: Y015
 
 @_typing.final
 class TaskRow(_message.Message):
-    """One task on one network. A row that changes in more than its state is removed, and added with a new handle."""
+    """A row of a topic: the endpoint of one task on one network. If anything but its state changes, the row is removed and
+    added again with a new handle.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1449,14 +1485,16 @@ class TaskRow(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     handle: _builtins.int
     node: _builtins.int
-    """RowNode.handle"""
+    """The RowNode.handle of the task's node."""
     state: Global___EndpointState.ValueType
     service_id: _builtins.str
     network_id: _builtins.str
-    """The row is ignored while the service does not list this network."""
+    """The network's ID. The row is ignored while the service does not list this network."""
     @_builtins.property
     def endpoint(self) -> Global___TaskEndpoint:
-        """Without the node and `stopping`, and without `hostname` if that is "SERVICE.SLOT.TASK"."""
+        """The endpoint, without the fields that can be derived: the node's ID and address, `stopping`, and `hostname` if it
+        is "SERVICE.SLOT.TASK".
+        """
 
     def __init__(
         self,
@@ -1548,7 +1586,7 @@ class AssignedIngress(_message.Message):
     def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def proxy_protocol_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The trusted ranges whose connections begin with a PROXY header."""
+        """The trusted address ranges whose connections begin with a PROXY protocol header."""
 
     @_builtins.property
     def trusted_network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1618,7 +1656,7 @@ Global___AssignmentChange: _TypeAlias = AssignmentChange  # noqa: Y015
 
 @_typing.final
 class Assignment(_message.Message):
-    """For REMOVE, only the object's ID is set."""
+    """An object that is assigned to a node. For the action REMOVE, only the object's ID is set."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1727,43 +1765,53 @@ class ServiceEndpoints(_message.Message):
     IS_STOPPED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
-    """For example "shop_web"."""
+    """The service's name, for example "shop_web"."""
     mode: _types_pb2.EndpointMode.ValueType
     ingress_network_id: _builtins.str
     """Network through which published ports reach the tasks."""
     proxy_protocol: _builtins.int
     """The PROXY protocol version for TCP ingress ports, or 0 if disabled."""
     stack_id: _builtins.str
-    """Tasks of this stack prefer the service to others with the same name. Empty outside a stack."""
+    """The ID of the service's stack, or empty if it has none. When tasks of this stack resolve a name that several
+    services have, they prefer this service.
+    """
     idle_after_ms: _builtins.int
-    """If it is not 0, the node reports queued requests at once."""
+    """The service's x-orch.idle_after. If it is not 0, the service can scale to zero, so the node reports queued requests
+    at once.
+    """
     stack_name: _builtins.str
-    """For the labels of metrics. Empty outside a stack."""
+    """The name of the service's stack, for the labels of metrics. Empty if it has none."""
     has_pending_ports: _builtins.bool
-    """An ingress port is about to pass to this service, or has just left it. All nodes must reach its tasks."""
+    """Whether an ingress port is about to move to this service, or has just moved away from it. If so, all nodes must be
+    able to reach the service's tasks.
+    """
     route_owner: _builtins.str
-    """Identifies the owner of `routes`."""
+    """Identifies the stack or service that owns `routes`; see `AssignedAccessRules.forward_auth_owner`."""
     is_stopped: _builtins.bool
-    """A user has stopped the service, so requests to `routes` do not wait for a task."""
+    """Whether a user has stopped the service, in which case requests to `routes` do not wait for a task."""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceOnNetwork]: ...
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PortConfig]: ...
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Route]:
-        """Served by the nodes that have `AssignedPolicy.ingress`, from the endpoints with `takes_requests`."""
+        """The service's routes. The nodes that have `AssignedPolicy.ingress` serve them, from the endpoints that have
+        `takes_requests`.
+        """
 
     @_builtins.property
     def canary(self) -> Global___CanaryShare:
-        """Present while an update keeps its canary tasks at a share of the requests."""
+        """The share of the requests that goes to canary tasks. Present only while an update fixes that share."""
 
     @_builtins.property
     def targets(self) -> _containers.MessageMap[_builtins.int, Global___RevisionTargets]:
-        """By spec_version, for the tasks that differ from `routes`, `ports` and `proxy_protocol`."""
+        """The target ports and protocols of the revisions whose tasks differ from `routes`, `ports` and `proxy_protocol`, by
+        spec_version.
+        """
 
     @_builtins.property
     def protected_hosts(self) -> _containers.MessageMap[_builtins.str, Global___AssignedAccessRules]:
-        """By host. Nodes ignore `Route.access_rules`."""
+        """The access rules in force, by host name. Nodes use these and ignore `Route.access_rules`."""
 
     def __init__(
         self,
@@ -1796,7 +1844,7 @@ Global___ServiceEndpoints: _TypeAlias = ServiceEndpoints  # noqa: Y015
 
 @_typing.final
 class AssignedAccessRules(_message.Message):
-    """A host's AccessRules as a node applies them."""
+    """The AccessRules of a host name, in the form in which a node applies them."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1808,17 +1856,19 @@ class AssignedAccessRules(_message.Message):
     PUBLIC_PATHS_FIELD_NUMBER: _builtins.int
     FORWARD_AUTH_ROUTE_PATH_FIELD_NUMBER: _builtins.int
     password_salt: _builtins.str
-    """Letters and digits. If it is set, a request needs a password, even if there are no digests."""
+    """The salt of `password_digests`, made of letters and digits. If it is set, a request needs a password, even if there
+    are no digests.
+    """
     forward_auth: _builtins.str
     forward_auth_owner: _builtins.str
-    """Only a service with this `route_owner` is asked."""
+    """Forward-auth requests go only to a service with this `route_owner`."""
     forward_auth_route_path: _builtins.str
-    """No route with a shorter path is asked."""
+    """Forward-auth requests never go to a route whose path is shorter than this one."""
     @_builtins.property
     def allow_ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def password_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Each is the SHA-256 of the salt followed by the Base64 form of NAME:PASSWORD."""
+        """The accepted passwords. Each entry is the SHA-256 of the salt followed by the Base64 form of NAME:PASSWORD."""
 
     @_builtins.property
     def public_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1891,11 +1941,13 @@ class RevisionTargets(_message.Message):
     proxy_protocol: _builtins.int
     @_builtins.property
     def ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The target ports that differ, by names such as "shop.test/api" and "8080/tcp". 0: the tasks cannot answer it."""
+        """The revision's target ports that differ from the service's, by the name of the route or published port, such as
+        "shop.test/api" or "8080/tcp". 0 means that the revision's tasks cannot serve that route or port.
+        """
 
     @_builtins.property
     def protocols(self) -> _containers.ScalarMap[_builtins.str, _types_pb2.RouteProtocol.ValueType]:
-        """The protocols that differ, by the name of the route."""
+        """The revision's protocols that differ from the service's, by the name of the route."""
 
     def __init__(
         self,
@@ -1919,9 +1971,9 @@ class CanaryShare(_message.Message):
     STABLE_REVISION_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
     stable_revision: _builtins.int
-    """Tasks of any other revision are canaries, even if a later deploy has replaced that revision."""
+    """The stable revision. Tasks of any other revision are canaries, even if a later deploy has replaced their revision."""
     traffic: _builtins.float
-    """From 0 to 1."""
+    """The canaries' share of the requests, from 0 to 1."""
     def __init__(
         self,
         *,
@@ -1954,9 +2006,11 @@ class ServiceOnNetwork(_message.Message):
     virtual_ip6: _builtins.str
     """Empty for dnsrr, and on a network without IPv6."""
     guest: _builtins.bool
-    """The network is shared with the service's team. Other stacks resolve only the service's full name."""
+    """Whether the service is a guest on a network that another owner shares with its team. Other stacks then resolve only
+    the service's full name.
+    """
     carries_routes: _builtins.bool
-    """Routes reach a task through this network, so the nodes that serve them need it."""
+    """Whether routes reach one of the tasks through this network, so that the ingress nodes need the network."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Additional DNS names, such as "web"."""
@@ -1965,7 +2019,9 @@ class ServiceOnNetwork(_message.Message):
     def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskEndpoint]: ...
     @_builtins.property
     def silent(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskEndpoint]:
-        """Starting and stopping tasks. They get no new connections, but must receive replies to their own."""
+        """The endpoints of starting and stopping tasks. These tasks get no new connections, but must receive replies on the
+        connections that they open.
+        """
 
     def __init__(
         self,
@@ -2021,9 +2077,13 @@ class TaskEndpoint(_message.Message):
     """The task has been told to stop, so its names no longer resolve."""
     spec_version: _builtins.int
     takes_requests: _builtins.bool
-    """Routes reach the task at this endpoint, and at no other, for as long as it runs."""
+    """Whether the proxy sends the requests of routes to this endpoint. It uses no other endpoint of the task for as long
+    as the task runs.
+    """
     ends_streams: _builtins.bool
-    """The task stops as soon as it has no connections, so the proxy closes those that would never end."""
+    """Whether the proxy should close the task's endless connections, such as WebSockets, because the task is stopping and
+    only waits for its connections to end.
+    """
     def __init__(
         self,
         *,

@@ -46,8 +46,8 @@ class DispatcherServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Attach(self, request_iterator, context):
-        """The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set follows, and then a chain
-        of INCREMENTAL ones.
+        """Opens an agent's session. The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set
+        follows, and then a chain of INCREMENTAL sets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -150,7 +150,8 @@ class RelayServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Open(self, request_iterator, context):
-        """The agent sends `hello` with the relay ID, and the leader replies with the `call`.
+        """Opens the relay stream for one long call, such as logs or exec. The agent sends `hello` with the relay ID, and the
+        leader replies with the `call`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -178,22 +179,24 @@ class RelayServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BuildBase(self, request, context):
-        """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it.
+        """Makes the calling node fetch a build's base image that is in no registry. The caller must be a manager, or be
+        running a build that names the image.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportNodeRefusal(self, request, context):
-        """Adds a request that the node refused on one of its own sockets to the audit log.
+        """Writes an audit entry for a request that the node has refused on one of its own sockets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOverVolumes(self, request, context):
-        """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
-        A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+        """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
+        volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
+        version 0.2.0 calls it on an upgraded leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

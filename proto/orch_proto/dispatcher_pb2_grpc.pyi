@@ -33,16 +33,16 @@ class DispatcherStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DispatcherAsyncStub: ...
     Attach: _grpc.StreamStreamMultiCallable[_dispatcher_pb2.AgentMessage, _dispatcher_pb2.ManagerMessage]
-    """The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set follows, and then a chain
-    of INCREMENTAL ones.
+    """Opens an agent's session. The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set
+    follows, and then a chain of INCREMENTAL sets.
     """
 
 @_typing.type_check_only
 class DispatcherAsyncStub(DispatcherStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Attach: _aio.StreamStreamMultiCallable[_dispatcher_pb2.AgentMessage, _dispatcher_pb2.ManagerMessage]  # type: ignore[assignment]
-    """The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set follows, and then a chain
-    of INCREMENTAL ones.
+    """Opens an agent's session. The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set
+    follows, and then a chain of INCREMENTAL sets.
     """
 
 class DispatcherServicer(metaclass=_abc_1.ABCMeta):
@@ -52,8 +52,8 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_dispatcher_pb2.AgentMessage],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.ManagerMessage], _abc.AsyncIterator[_dispatcher_pb2.ManagerMessage]]:
-        """The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set follows, and then a chain
-        of INCREMENTAL ones.
+        """Opens an agent's session. The agent sends `open` and the leader replies with `opened`. One COMPLETE assignment set
+        follows, and then a chain of INCREMENTAL sets.
         """
 
 def add_DispatcherServicer_to_server(servicer: DispatcherServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
@@ -64,7 +64,9 @@ class RelayStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RelayAsyncStub: ...
     Open: _grpc.StreamStreamMultiCallable[_dispatcher_pb2.RelayUp, _dispatcher_pb2.RelayDown]
-    """The agent sends `hello` with the relay ID, and the leader replies with the `call`."""
+    """Opens the relay stream for one long call, such as logs or exec. The agent sends `hello` with the relay ID, and the
+    leader replies with the `call`.
+    """
     FetchImage: _grpc.UnaryStreamMultiCallable[_dispatcher_pb2.FetchImageRequest, _dispatcher_pb2.FetchImagePart]
     """Streams an image from another node. The caller must have a task that uses it, or have been asked to fetch it."""
     WantedImages: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.WantedImagesRequest, _dispatcher_pb2.WantedImagesResponse]
@@ -72,19 +74,24 @@ class RelayStub:
     BuildLogin: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildLoginRequest, _node_pb2.RegistryLogin]
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
     BuildBase: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildBaseRequest, _dispatcher_pb2.BuildBaseResponse]
-    """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it."""
+    """Makes the calling node fetch a build's base image that is in no registry. The caller must be a manager, or be
+    running a build that names the image.
+    """
     ReportNodeRefusal: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]
-    """Adds a request that the node refused on one of its own sockets to the audit log."""
+    """Writes an audit entry for a request that the node has refused on one of its own sockets."""
     HandOverVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]
-    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
-    A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+    """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
+    volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
+    version 0.2.0 calls it on an upgraded leader.
     """
 
 @_typing.type_check_only
 class RelayAsyncStub(RelayStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Open: _aio.StreamStreamMultiCallable[_dispatcher_pb2.RelayUp, _dispatcher_pb2.RelayDown]  # type: ignore[assignment]
-    """The agent sends `hello` with the relay ID, and the leader replies with the `call`."""
+    """Opens the relay stream for one long call, such as logs or exec. The agent sends `hello` with the relay ID, and the
+    leader replies with the `call`.
+    """
     FetchImage: _aio.UnaryStreamMultiCallable[_dispatcher_pb2.FetchImageRequest, _dispatcher_pb2.FetchImagePart]  # type: ignore[assignment]
     """Streams an image from another node. The caller must have a task that uses it, or have been asked to fetch it."""
     WantedImages: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.WantedImagesRequest, _dispatcher_pb2.WantedImagesResponse]  # type: ignore[assignment]
@@ -92,12 +99,15 @@ class RelayAsyncStub(RelayStub):
     BuildLogin: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildLoginRequest, _node_pb2.RegistryLogin]  # type: ignore[assignment]
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
     BuildBase: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildBaseRequest, _dispatcher_pb2.BuildBaseResponse]  # type: ignore[assignment]
-    """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it."""
+    """Makes the calling node fetch a build's base image that is in no registry. The caller must be a manager, or be
+    running a build that names the image.
+    """
     ReportNodeRefusal: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]  # type: ignore[assignment]
-    """Adds a request that the node refused on one of its own sockets to the audit log."""
+    """Writes an audit entry for a request that the node has refused on one of its own sockets."""
     HandOverVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HandOverVolumesRequest, _dispatcher_pb2.HandOverVolumesResponse]  # type: ignore[assignment]
-    """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
-    A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+    """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
+    volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
+    version 0.2.0 calls it on an upgraded leader.
     """
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
@@ -107,7 +117,9 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_dispatcher_pb2.RelayUp],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.RelayDown], _abc.AsyncIterator[_dispatcher_pb2.RelayDown]]:
-        """The agent sends `hello` with the relay ID, and the leader replies with the `call`."""
+        """Opens the relay stream for one long call, such as logs or exec. The agent sends `hello` with the relay ID, and the
+        leader replies with the `call`.
+        """
 
     @_abc_1.abstractmethod
     def FetchImage(
@@ -139,7 +151,9 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.BuildBaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.BuildBaseResponse, _abc.Awaitable[_dispatcher_pb2.BuildBaseResponse]]:
-        """Has the caller fetch a base image that is in no registry. It must be a manager or be running a build that names it."""
+        """Makes the calling node fetch a build's base image that is in no registry. The caller must be a manager, or be
+        running a build that names the image.
+        """
 
     @_abc_1.abstractmethod
     def ReportNodeRefusal(
@@ -147,7 +161,7 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.NodeRefusal,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.NodeRefusalResponse, _abc.Awaitable[_dispatcher_pb2.NodeRefusalResponse]]:
-        """Adds a request that the node refused on one of its own sockets to the audit log."""
+        """Writes an audit entry for a request that the node has refused on one of its own sockets."""
 
     @_abc_1.abstractmethod
     def HandOverVolumes(
@@ -155,8 +169,9 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.HandOverVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.HandOverVolumesResponse, _abc.Awaitable[_dispatcher_pb2.HandOverVolumesResponse]]:
-        """Sends the last snapshots of a node that has stopped its tasks for a shutdown. Volumes with `failover` move.
-        A node of 0.2.0 calls this on an upgraded leader, so it keeps its name.
+        """Called by a node that has stopped its tasks for a shutdown. The leader sends the final snapshots of the node's
+        volumes to their standbys, and moves the volumes that have `failover`. The method keeps its name because a node of
+        version 0.2.0 calls it on an upgraded leader.
         """
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -120,7 +120,7 @@ class RangeRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
-    """Exclusive. Empty for a single key."""
+    """The exclusive end of the key range. Empty for a single key."""
     limit: _builtins.int
     def __init__(
         self,
@@ -210,7 +210,7 @@ Global___DeleteRangeRequest: _TypeAlias = DeleteRangeRequest  # noqa: Y015
 
 @_typing.final
 class Compare(_message.Message):
-    """A test for equality."""
+    """A transaction's condition that a key's version, revision or value equals the expected one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -394,7 +394,7 @@ class WatchResponse(_message.Message):
         KV_FIELD_NUMBER: _builtins.int
         @_builtins.property
         def kv(self) -> Global___KeyValue:
-            """A deleted key has no value."""
+            """The key and its new value. A deleted key has no value."""
 
         def __init__(
             self,
@@ -472,7 +472,7 @@ class LeaseResponse(_message.Message):
     TTL_S_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     ttl_s: _builtins.int
-    """Not positive if the lease has expired."""
+    """The lease's remaining time. Zero or negative if the lease has expired."""
     def __init__(
         self,
         *,
@@ -542,7 +542,7 @@ class StatusResponse(_message.Message):
     def header(self) -> Global___ResponseHeader: ...
     @_builtins.property
     def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Includes the active alarms."""
+        """The member's errors, including the active alarms."""
 
     def __init__(
         self,

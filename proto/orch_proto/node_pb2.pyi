@@ -56,18 +56,18 @@ class _LogNoticeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LogNotice.V
     LOG_NOTICE_UNREACHABLE: _LogNotice.ValueType  # 1
     """A node that has some of the tasks does not answer."""
     LOG_NOTICE_UNSEARCHED: _LogNotice.ValueType  # 2
-    """Another node does not answer. It may have the logs of earlier tasks."""
+    """A node that has none of the known tasks does not answer. It may have the logs of earlier tasks."""
     LOG_NOTICE_EXPIRED: _LogNotice.ValueType  # 3
     """Lines of `service_name` up to `expired_until_unix_ms` have been deleted."""
 
 class LogNotice(_LogNotice, metaclass=_LogNoticeEnumTypeWrapper):
-    """Why an answer lacks lines."""
+    """Why lines are missing from the response to a request for logs."""
 
 LOG_NOTICE_UNSPECIFIED: LogNotice.ValueType  # 0
 LOG_NOTICE_UNREACHABLE: LogNotice.ValueType  # 1
 """A node that has some of the tasks does not answer."""
 LOG_NOTICE_UNSEARCHED: LogNotice.ValueType  # 2
-"""Another node does not answer. It may have the logs of earlier tasks."""
+"""A node that has none of the known tasks does not answer. It may have the logs of earlier tasks."""
 LOG_NOTICE_EXPIRED: LogNotice.ValueType  # 3
 """Lines of `service_name` up to `expired_until_unix_ms` have been deleted."""
 Global___LogNotice: _TypeAlias = LogNotice  # noqa: Y015
@@ -173,10 +173,10 @@ class ImageSummary(_message.Message):
     tagged_at_unix_ms: _builtins.int
     """Only in an ImageInspectResult: when the requested tag was last assigned to this image. 0 if unknown."""
     unconfirmed: _builtins.bool
-    """Only in an ImageInspectResult, set by the manager: the node is not trusted to resolve the requested name."""
+    """Only in an ImageInspectResult, where the manager sets it if the node is not trusted to resolve the requested name."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """"web:1"; empty for an untagged image."""
+        """The image's tags, such as "web:1". Empty for an untagged image."""
 
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
@@ -184,8 +184,8 @@ class ImageSummary(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def loaded_origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Only in an ImageInspectResult, and only if the digests in `references` came from an archive instead of a registry:
-        the manifest and the indexes that lead from them to `id`.
+        """The manifest and the indexes that lead from the digests in `references` to `id`. Set only in an ImageInspectResult,
+        and only if those digests came from an archive instead of a registry.
         """
 
     def __init__(
@@ -289,7 +289,9 @@ class ImageInspectResult(_message.Message):
 
     @_builtins.property
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
-        """If the reference is a digest or an ID: the platforms that it offers, including those that the node has not pulled."""
+        """If the reference is a digest or an ID: the platforms that the image offers, including those that the node has not
+        pulled.
+        """
 
     def __init__(
         self,
@@ -318,7 +320,7 @@ class ImageRemoveCall(_message.Message):
     reference: _builtins.str
     force: _builtins.bool
     keep_image: _builtins.bool
-    """Remove only the name, even if it is the image's last."""
+    """Remove only the tag and keep the image, even if that was its last tag."""
     def __init__(
         self,
         *,
@@ -507,7 +509,9 @@ class ImageResolveCall(_message.Message):
     with_ports: _builtins.bool
     """Also return the ports that the image exposes. Not together with `describe`."""
     known_digest: _builtins.str
-    """With `describe`: the digest, as in "sha256:…", of an image whose platforms the caller does not need."""
+    """With `describe`: a digest, as in "sha256:…", whose platforms the caller already knows. If the reference resolves to
+    it, the platforms are not looked up.
+    """
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
         """The cluster's credentials. If unset, the node uses its own."""
@@ -565,14 +569,14 @@ class ImageResolveResult(_message.Message):
     PLATFORMS_FIELD_NUMBER: _builtins.int
     EXPOSED_PORTS_FIELD_NUMBER: _builtins.int
     pinned_reference: _builtins.str
-    """"docker.io/library/web@sha256:…" """
+    """The reference pinned to its digest, such as "docker.io/library/web@sha256:…"."""
     @_builtins.property
     def manifest(self) -> Global___ManifestDescriptor: ...
     @_builtins.property
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]: ...
     @_builtins.property
     def exposed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """"80/tcp" """
+        """The ports that the image exposes, such as "80/tcp"."""
 
     def __init__(
         self,
@@ -671,36 +675,44 @@ class LocalVolume(_message.Message):
     damage: _builtins.str
     """What is wrong with the volume's metadata; empty if it is intact."""
     size_bytes: _builtins.int
-    """The disk space that it uses, if the call asked for that."""
+    """The disk space that the volume uses. Set only if the call asked for sizes."""
     is_empty: _builtins.bool
     stale_below: _builtins.int
-    """The node refuses tasks that expect a generation below this one."""
+    """The node's own note that this copy is stale: it refuses tasks that expect a VolumeCopy.generation below this
+    number.
+    """
     is_kept: _builtins.bool
-    """The node deletes it only for a VolumeRemoveCall with names_copy."""
+    """Whether the copy is protected from deletion. If so, the node deletes it only for a VolumeRemoveCall with
+    names_copy.
+    """
     is_subvolume: _builtins.bool
-    """Its data is in the node's pool."""
+    """Whether the data is a subvolume in the node's btrfs pool."""
     state: _types_pb2.VolumeCopyState.ValueType
-    """The manager sets the remaining fields. The state is unspecified for a volume that ties no task to its node."""
+    """The manager sets this field and those below. The state is unspecified for a volume that ties no task to its node."""
     is_locked: _builtins.bool
-    """A move or an import is using it."""
+    """Whether a move or an import is using this copy."""
     is_missing: _builtins.bool
-    """It is on record, but not on the node's disk. The node sets this too, if it lacks the subvolume."""
+    """Whether the managers have a record of the copy, but it is not on the node's disk. The node also sets this itself if
+    the copy's subvolume is missing.
+    """
     is_unseen: _builtins.bool
-    """It is on record, and the node did not answer or was not asked."""
+    """Whether the copy is listed only from the managers' record, because the node did not answer or was not asked."""
     last_backup_unix_ms: _builtins.int
-    """The time of the data in its last backup, or 0."""
+    """When the data in the volume's last backup was captured, or 0 if there is no backup."""
     standby_ms: _builtins.int
     """For a current or lost copy: how often its standby should get a snapshot, or 0."""
     standby_node: _builtins.str
-    """The name of the node that has its standby, and the time of the data there. Empty and 0 if it has none."""
+    """The name of the node that has the standby, and when the standby's data was captured. Empty and 0 if there is no
+    standby.
+    """
     standby_unix_ms: _builtins.int
     is_leased: _builtins.bool
-    """See VolumeCopy.is_leased."""
+    """Whether the tasks that mount the copy need a failover lease. See VolumeCopy.is_leased."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def used_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Tasks that mount it: "shop_db.1"."""
+        """The tasks that mount the volume, such as "shop_db.1"."""
 
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -712,7 +724,7 @@ class LocalVolume(_message.Message):
 
     @_builtins.property
     def needed_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The tasks that mount it, and the replicas of existing services that it belongs to."""
+        """The tasks that mount this copy, and the replicas of existing services that it belongs to."""
 
     def __init__(
         self,
@@ -808,11 +820,11 @@ class VolumeCreateCall(_message.Message):
     AS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     has_data: _builtins.bool
-    """The user chose this node, so its copy counts as the volume's data even while it is empty."""
+    """Whether the user chose this node. If so, its copy counts as the volume's data even while it is empty."""
     is_expected: _builtins.bool
-    """Set by the manager: the node should have it already, and must not create it empty."""
+    """Set by the manager if the node should already have the volume, and so must not create an empty one."""
     as_subvolume: _builtins.bool
-    """Set by the manager: a new volume is a subvolume, if the node can have a pool."""
+    """Set by the manager to create the volume as a btrfs subvolume, if the node can have a btrfs pool."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -841,7 +853,9 @@ Global___VolumeCreateCall: _TypeAlias = VolumeCreateCall  # noqa: Y015
 
 @_typing.final
 class VolumeMarkStaleCall(_message.Message):
-    """Notes on the node's disk whether a copy has been replaced, and whether it must be kept. Only the leader sends it."""
+    """Makes a node record on its own disk whether its copy of a volume has been replaced, and whether the copy must be
+    kept. Only the leader sends this call.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -850,9 +864,9 @@ class VolumeMarkStaleCall(_message.Message):
     IS_KEPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     below: _builtins.int
-    """See LocalVolume.stale_below."""
+    """The new value of LocalVolume.stale_below."""
     is_kept: _builtins.bool
-    """See LocalVolume.is_kept."""
+    """The new value of LocalVolume.is_kept."""
     def __init__(
         self,
         *,
@@ -884,20 +898,20 @@ class VolumePruneCall(_message.Message):
     Safe: the manager allows only anonymous volumes.
     """
     team: _builtins.str
-    """Set by the manager for a team member: other owners' volumes are kept.
+    """The team of the caller, if it is a team member. The volumes of other owners are kept.
     Safe: the manager sets it.
     """
     @_builtins.property
     def filter(self) -> Global___PruneFilter: ...
     @_builtins.property
     def keep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Set by the manager: glob patterns for the volumes that services mount.
+        """Glob patterns for the volumes that must be kept because services mount them.
         Safe: the manager sets it.
         """
 
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Glob patterns. If there are any, other volumes are kept."""
+        """If not empty, only the volumes that match one of these glob patterns are removed."""
 
     def __init__(
         self,
@@ -947,11 +961,11 @@ class VolumeListCall(_message.Message):
     SIZES_FIELD_NUMBER: _builtins.int
     ONLY_RECORDED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Only this volume."""
+    """If set, only the volume with this name is listed."""
     sizes: _builtins.bool
     """Measure the volumes, which reads all their directories."""
     only_recorded: _builtins.bool
-    """The manager answers from its record, without asking the node."""
+    """If true, the manager answers from its own records, without asking the node."""
     def __init__(
         self,
         *,
@@ -1009,11 +1023,11 @@ class VolumeRemoveCall(_message.Message):
     TEAM_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     is_local: _builtins.bool
-    """Set by the server: no manager knows of this removal."""
+    """Set by the server if the request was made on the node itself, so that no manager knows of the removal."""
     names_copy: _builtins.bool
-    """The user has named this node's copy, so it is deleted even if it is diverged or orphaned."""
+    """Whether the user has explicitly named this node's copy. If so, it is deleted even if it is diverged or orphaned."""
     team: _builtins.str
-    """Set by the manager for a team member: the volume must be an anonymous one of theirs.
+    """The team of the caller, if it is a team member. The volume must then be an anonymous volume of that team.
     Safe: the manager sets it.
     """
     def __init__(
@@ -1056,7 +1070,7 @@ class TaskStatsCall(_message.Message):
     TASK_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all tasks of the node."""
+        """The tasks to measure. Empty means all tasks of the node."""
 
     def __init__(
         self,
@@ -1216,7 +1230,9 @@ Global___TaskStatsResult: _TypeAlias = TaskStatsResult  # noqa: Y015
 
 @_typing.final
 class UsageCall(_message.Message):
-    """Reads the node's history of usage. Except for requests, the result always has the series of the whole node."""
+    """Reads the node's history of resource usage. Except with DETAIL_REQUESTS, the result always includes the series of the
+    whole node.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1251,10 +1267,12 @@ class UsageCall(_message.Message):
     ONLY_CPU_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
-    """Both are multiples of 10 seconds. To reach back more than an hour, both must be multiples of 5 minutes."""
+    """The start of the period and the length of each step. Both must be multiples of 10 seconds, or of 5 minutes to reach
+    back more than an hour.
+    """
     step_ms: _builtins.int
     steps: _builtins.int
-    """0 returns only the latest readings."""
+    """The number of steps to return. 0 returns only the latest readings."""
     detail: Global___UsageCall.Detail.ValueType
     service_id: _builtins.str
     """Filters for the series of services and tasks."""
@@ -1294,9 +1312,9 @@ class UsageReading(_message.Message):
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     DISK_BYTES_FIELD_NUMBER: _builtins.int
     cpu: _builtins.float
-    """In cores."""
+    """The CPU usage, in cores."""
     memory_bytes: _builtins.float
-    """For a service, that of its largest task."""
+    """The memory usage. For a service, this is the usage of its largest task."""
     disk_bytes: _builtins.float
     def __init__(
         self,
@@ -1337,30 +1355,34 @@ class UsageSeries(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
-    """Both are empty for a node."""
+    """The service and its stack. Both are empty in the series of a node."""
     stack_id: _builtins.str
     task_id: _builtins.str
-    """These four are set only for a task, which may be finished and gone from the store."""
+    """These four fields are set only in the series of a task, which may have finished and been deleted from the store."""
     service_name: _builtins.str
     slot: _builtins.int
     failure: _types_pb2.FailureReason.ValueType
     since_unix_ms: _builtins.int
-    """The period in which it was observed."""
+    """The period in which the usage was observed."""
     until_unix_ms: _builtins.int
     first_step: _builtins.int
-    """The columns start at this step of the call. Each has a little-endian 32-bit float for each step."""
+    """The index of the call's step at which the columns below start. Each column is an array of little-endian 32-bit
+    floats, one for each step.
+    """
     cpu: _builtins.bytes
-    """The average number of cores."""
+    """The average CPU usage of each step, in cores."""
     cpu_peak: _builtins.bytes
     """The highest reading of each step, in cores and in bytes. Memory is 0 in a step without a reading."""
     memory: _builtins.bytes
     disk: _builtins.bytes
     requests: _builtins.bytes
-    """DETAIL_REQUESTS has these counts instead. Except for the first, a column of zeros is empty."""
+    """The numbers of requests and errors, which DETAIL_REQUESTS returns instead of the columns above. Except for
+    `requests`, a column that has only zeros is sent empty.
+    """
     errors: _builtins.bytes
     @_builtins.property
     def latest(self) -> Global___UsageReading:
-        """The last 10 seconds. Absent if it no longer runs, or if the node has no recent reading."""
+        """The usage of the last 10 seconds. Absent if the task or service no longer runs, or the node has no recent reading."""
 
     @_builtins.property
     def responses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -1405,7 +1427,7 @@ class UsageResult(_message.Message):
     COUNTS_REQUESTS_FIELD_NUMBER: _builtins.int
     disk_size_bytes: _builtins.int
     counts_requests: _builtins.bool
-    """Set in an answer to DETAIL_REQUESTS. Clients of 0.2.0 take an answer without it for an error."""
+    """True in every answer to DETAIL_REQUESTS, because clients of version 0.2.0 treat an answer without it as an error."""
     @_builtins.property
     def node(self) -> Global___UsageSeries: ...
     @_builtins.property
@@ -1434,7 +1456,7 @@ class DiskUsageCall(_message.Message):
 
     ONLY_CONTAINERS_FIELD_NUMBER: _builtins.int
     only_containers: _builtins.bool
-    """Skips the other kinds, because measuring volumes can take long."""
+    """Measure only the containers. This skips the other kinds, because measuring volumes can take long."""
     def __init__(
         self,
         *,
@@ -1479,12 +1501,12 @@ class DiskUsage(_message.Message):
     RECLAIMABLE_BYTES_FIELD_NUMBER: _builtins.int
     ITEM_BYTES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"Images", "Containers", "Local Volumes", "Build Cache", "Downloads", "Logs" """
+    """What is measured: "Images", "Containers", "Local Volumes", "Build Cache", "Downloads" or "Logs"."""
     total: _builtins.int
     active: _builtins.int
     """The number in use by tasks."""
     size_bytes: _builtins.int
-    """Shared data is counted once."""
+    """The total size, in which shared data is counted once."""
     reclaimable_bytes: _builtins.int
     """The space that removing all inactive items would free."""
     @_builtins.property
@@ -1552,11 +1574,11 @@ class ExaminedNode(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     data_path_address: _builtins.str
-    """The address at which it receives overlay traffic."""
+    """The address at which the node receives overlay traffic."""
     answers: _builtins.bool
-    """Whether it responds to the leader. If not, only its address is probed."""
+    """Whether the node responds to the leader. If not, only its address is probed."""
     manager_address: _builtins.str
-    """Empty unless it is a manager: "10.0.0.1:2377"."""
+    """The node's manager address, such as "10.0.0.1:2377". Empty for a worker."""
     def __init__(
         self,
         *,
@@ -1619,7 +1641,7 @@ class NodeFinding(_message.Message):
     ADVICE_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
-    """"firewall", "resolver", "names", "size", "overlay", "encryption", "network" """
+    """What the finding is about: "firewall", "resolver", "names", "size", "overlay", "encryption" or "network"."""
     what: _builtins.str
     why: _builtins.str
     advice: _builtins.str
@@ -1662,10 +1684,10 @@ class PeerProbe(_message.Message):
     path_mtu_bytes: _builtins.int
     """The largest packet that arrived unfragmented, including its IP header, or 0 if none did."""
     overlay_small: _builtins.bool
-    """UDP over the overlay: a small packet, and the largest that a task may send."""
+    """Whether UDP packets cross the overlay: a small packet, and the largest that a task may send."""
     overlay_full: _builtins.bool
     overlay_stream: _builtins.bool
-    """A few kilobytes over TCP, which exercises the interface's offloads."""
+    """Whether a few kilobytes cross the overlay over TCP, which exercises the interface's offloads."""
     forwarded: _builtins.bool
     """Whether a task can reach the peer's host address, which requires forwarding and masquerading on this node."""
     @_builtins.property
@@ -1703,7 +1725,7 @@ class NetworkExamineResult(_message.Message):
     COMPLAINTS_FIELD_NUMBER: _builtins.int
     PROBES_FIELD_NUMBER: _builtins.int
     clock_unix_ms: _builtins.int
-    """When the last step arrived."""
+    """The node's clock when the call for the last step arrived."""
     interface: _builtins.str
     """The interface with the data-path address, its driver, and its MTU."""
     driver: _builtins.str
@@ -1732,7 +1754,7 @@ Global___NetworkExamineResult: _TypeAlias = NetworkExamineResult  # noqa: Y015
 
 @_typing.final
 class TaskExamineCall(_message.Message):
-    """Looks for the reason why requests to a task fail. Only the leader sends it."""
+    """Makes a node examine a task to find out why requests to it fail. Only the leader sends this call."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1860,7 +1882,7 @@ class RoutesServedCall(_message.Message):
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
-    """See routes_digest in orch_model.ingress.listing.
+    """The digest of the routes and certificates that the caller expects; see routes_digest in orch_model.ingress.listing.
     Safe: the answer only confirms what the caller knows.
     """
     @_builtins.property
@@ -1908,7 +1930,7 @@ class NodeCall(_message.Message):
     call_id: _builtins.str
     """Safe: the server overwrites it."""
     client: _builtins.str
-    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
+    """The client whose share of the node's capacity the call uses (`Caller.share`).
     Safe: the server overwrites it.
     """
     @_builtins.property
@@ -2006,7 +2028,7 @@ class NodeCallResult(_message.Message):
     ROUTES_SERVED_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
     routes_served: _builtins.bool
-    """Whether the proxy serves them now."""
+    """Whether the proxy now serves the routes that the RoutesServedCall asked about."""
     @_builtins.property
     def error(self) -> Global___CallError:
         """Present when the call failed."""
@@ -2088,7 +2110,7 @@ class CallError(_message.Message):
     code: _builtins.str
     message: _builtins.str
     advice: _builtins.str
-    """What to do next. Only a node's part in a volume transfer sets it. Elsewhere, it is in `message`."""
+    """What to do next. It is set only by a node's calls for a volume transfer. Other calls put their advice in `message`."""
     def __init__(
         self,
         *,
@@ -2129,11 +2151,13 @@ class LogsOptions(_message.Message):
     stdout: _builtins.bool
     stderr: _builtins.bool
     backlog_lines: _builtins.int
-    """While following: if more lines of a task are waiting, the older ones are skipped. 0 means no limit."""
+    """While following: the most lines of one task that may wait to be sent. Beyond that, the oldest lines are skipped. 0
+    means no limit.
+    """
     grep: _builtins.str
     """Only lines that contain this fixed text. It applies before `tail_lines`."""
     ignore_case: _builtins.bool
-    """In `grep`, the letters A to Z match in either case."""
+    """Makes `grep` ignore the case of the letters A to Z."""
     def __init__(
         self,
         *,
@@ -2180,11 +2204,13 @@ class LogLine(_message.Message):
     """"stdout", "stderr", or "orch" for a notice from orch itself, for example about an unreachable node."""
     line: _builtins.bytes
     skipped: _builtins.int
-    """In the notice that `LogsOptions.backlog_lines` causes: the number of lines that it stands for."""
+    """Set in the notice that lines were skipped because of `LogsOptions.backlog_lines`: the number of skipped lines."""
     notice: Global___LogNotice.ValueType
     """Set in the manager's notices, which have no task. `line` says the same in words."""
     expired_until_unix_ms: _builtins.int
-    """A node sets this in a line without text if lines expire during a read. The manager turns that into a notice."""
+    """The time up to which lines have expired. A node sends it in a line without text if lines expire during a read, and
+    the manager turns that line into a notice.
+    """
     def __init__(
         self,
         *,
@@ -2210,7 +2236,7 @@ Global___LogLine: _TypeAlias = LogLine  # noqa: Y015
 
 @_typing.final
 class LogSelector(_message.Message):
-    """Selects the logs of services on a node by their records. A log must match every field that is set."""
+    """Selects logs on a node by the metadata that is stored with them. A log must match every field that is set."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2226,7 +2252,7 @@ class LogSelector(_message.Message):
     slot: _builtins.str
     """A number, or the node's ID for a global service."""
     id_prefix: _builtins.str
-    """The start of the ID of the task or of its service."""
+    """A prefix of the task's ID or of its service's ID."""
     owner: _builtins.str
     """The team, as `orch_model.access.teams.team_identity` writes it."""
     def __init__(
@@ -2249,7 +2275,7 @@ Global___LogSelector: _TypeAlias = LogSelector  # noqa: Y015
 
 @_typing.final
 class LogSummary(_message.Message):
-    """What a node has found for a LogsCall."""
+    """Tells the manager which logs a node has found for a LogsCall, and which have expired."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2257,7 +2283,7 @@ class LogSummary(_message.Message):
     EXPIRED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def matched(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The positions of the selectors that match a log, even an expired one."""
+        """The indexes of the LogsCall's selectors that match at least one log, even an expired one."""
 
     @_builtins.property
     def expired(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogExpiry]: ...
@@ -2277,7 +2303,7 @@ Global___LogSummary: _TypeAlias = LogSummary  # noqa: Y015
 
 @_typing.final
 class LogExpiry(_message.Message):
-    """The time of the newest line of a service that a node has deleted."""
+    """Says up to which time a node has deleted the log lines of a service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2308,14 +2334,14 @@ class LogsCall(_message.Message):
     SELECTORS_FIELD_NUMBER: _builtins.int
     WANTS_SUMMARY_FIELD_NUMBER: _builtins.int
     wants_summary: _builtins.bool
-    """Asks for a summary before the lines, and for empty batches as signs of life."""
+    """Asks the node to send a LogSummary before the lines, and empty batches as keepalives."""
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def options(self) -> Global___LogsOptions: ...
     @_builtins.property
     def selectors(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogSelector]:
-        """Further logs, which are not followed."""
+        """Selects further logs to read, in addition to those of `task_ids`. These logs are not followed."""
 
     def __init__(
         self,
@@ -2388,7 +2414,7 @@ Global___ExecCall: _TypeAlias = ExecCall  # noqa: Y015
 
 @_typing.final
 class ImageLoadCall(_message.Message):
-    """Followed by the archive in data frames."""
+    """Loads images from an archive, which follows in data frames."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2510,7 +2536,7 @@ class ImageFetchCall(_message.Message):
     tagged_at_unix_ms: _builtins.int
     """When the tag was assigned on the node that has the image."""
     keeps_names: _builtins.bool
-    """Fetches it as for a task: it does not take `reference` away from a newer image."""
+    """Fetch the image as a task would: if `reference` names a newer image on this node, the tag stays with that image."""
     def __init__(
         self,
         *,
@@ -2529,7 +2555,7 @@ Global___ImageFetchCall: _TypeAlias = ImageFetchCall  # noqa: Y015
 
 @_typing.final
 class ImageImportCall(_message.Message):
-    """Followed by the root file system's tar in data frames."""
+    """Creates an image from a tar archive of a root file system, which follows in data frames."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2560,7 +2586,7 @@ Global___ImageImportCall: _TypeAlias = ImageImportCall  # noqa: Y015
 
 @_typing.final
 class ImageBuildCall(_message.Message):
-    """Followed by a build session (orch_model/builds/session.py), carried in data frames in both directions."""
+    """Builds an image. A build session (orch_model/builds/session.py) follows, in data frames in both directions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2573,22 +2599,24 @@ class ImageBuildCall(_message.Message):
     name: _builtins.str
     """The image's first tag, for the audit log only."""
     is_automatic: _builtins.bool
-    """The client has chosen the node, not the user. The image gets no name there, and the node gains no trust."""
+    """Whether the client chose the node automatically, instead of the user. If so, the image is not tagged on the node,
+    and the node does not become trusted to resolve the image's name.
+    """
     @_builtins.property
     def registries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The registries that the build uses. A worker gets the cluster's credentials for these only."""
 
     @_builtins.property
     def pushes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names under which the build may push its image. A team's build uses only its client's login for that."""
+        """The names under which the build may push its image. A team's build pushes only with its client's own login."""
 
     @_builtins.property
     def caches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names under which it may write a shared cache."""
+        """The names under which the build may write a shared cache."""
 
     @_builtins.property
     def bases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The images that the build uses. A worker gets only these from other nodes."""
+        """The base images that the build uses. A worker may fetch only these images from other nodes."""
 
     def __init__(
         self,
@@ -2642,7 +2670,9 @@ Global___CopyOutCall: _TypeAlias = CopyOutCall  # noqa: Y015
 
 @_typing.final
 class CopyInCall(_message.Message):
-    """Followed by a tar archive of one file or directory in data frames. Entry names start with `source_name`."""
+    """Copies a file or directory into a task's container. A tar archive follows in data frames, and its entry names start
+    with `source_name`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2681,8 +2711,9 @@ Global___CopyInCall: _TypeAlias = CopyInCall  # noqa: Y015
 
 @_typing.final
 class VolumeReadCall(_message.Message):
-    """Sent only by the leader. The node reports the size and waits for `proceed`. It sends a tar archive in data frames and
-    a report with warnings. With `exact`, a report with the fingerprint follows.
+    """Reads a volume on a node. Only the leader sends this call. The node reports the volume's size and waits for
+    `proceed`. It then sends a tar archive in data frames, and a report with warnings. With `exact`, a report with the
+    fingerprint follows.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2691,7 +2722,9 @@ class VolumeReadCall(_message.Message):
     EXACT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     exact: _builtins.bool
-    """For a move: no task may use the volume, and device nodes and privileged attributes are included."""
+    """Asks for an exact copy, as a move needs: no task may be using the volume, and device nodes and privileged
+    attributes are included.
+    """
     def __init__(
         self,
         *,
@@ -2708,8 +2741,9 @@ Global___VolumeReadCall: _TypeAlias = VolumeReadCall  # noqa: Y015
 
 @_typing.final
 class VolumeWriteCall(_message.Message):
-    """Sent only by the leader. The node reports whether the volume is empty, and unpacks the archive that follows beside it.
-    It reports again when that is on disk, and replaces the volume after `proceed`.
+    """Replaces the data of a volume on a node. Only the leader sends this call. The node reports whether the volume is
+    empty, and unpacks the archive that follows into a staging directory. It reports again when the data is on disk, and
+    swaps the data in after `proceed`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2747,26 +2781,27 @@ class VolumeWriteCall(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     exact: _builtins.bool
-    """As in VolumeReadCall. The second report has the fingerprint."""
+    """Asks for an exact copy, as in VolumeReadCall. The second report then has the fingerprint."""
     replace: _builtins.bool
-    """The volume may have files."""
+    """Allow the write even if the volume already has files."""
     needed_bytes: _builtins.int
     keep_as: _builtins.str
-    """Data that is replaced becomes a kept volume with this name."""
+    """If set, the replaced data is kept as a protected volume with this name."""
     group_id: _builtins.str
-    """The calls with the same ID replace their volumes together, at the first `proceed`, or not at all."""
+    """Calls with the same group_id replace their volumes atomically: all together at the first `proceed`, or not at all."""
     group_size: _builtins.int
     as_subvolume: _builtins.bool
-    """The new data is a subvolume in the node's pool."""
+    """Store the new data as a subvolume in the node's btrfs pool."""
     snapshot_id: _builtins.str
-    """Stages a writable snapshot of this snapshot of the volume, in place of an archive. It implies `as_subvolume`.
-    The messages are those of `backup`, but the node needs the snapshot for its first report.
+    """A snapshot of the volume to restore in place of an archive. The node stages a writable snapshot of it, which
+    implies `as_subvolume`. The messages are the same as with `backup`, but the node must have the snapshot before it
+    sends its first report.
     """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def backup(self) -> _backups_pb2.BackupSource:
-        """Restores this after `end_of_data`, in place of an archive."""
+        """A backup to restore in place of an archive. The node starts the restore after `end_of_data`."""
 
     def __init__(
         self,
@@ -2802,7 +2837,9 @@ class VolumeSnapshot(_message.Message):
     volume: _builtins.str
     id: _builtins.str
     parent_id: _builtins.str
-    """A snapshot that both nodes have, so that only the changes travel. Empty: everything travels."""
+    """A snapshot that both nodes have, so that only the changes since then are sent. If empty, the whole snapshot is
+    sent.
+    """
     generation: _builtins.int
     """The generation of the copy, as the leader knows it."""
     def __init__(
@@ -2823,7 +2860,9 @@ Global___VolumeSnapshot: _TypeAlias = VolumeSnapshot  # noqa: Y015
 
 @_typing.final
 class SnapshotCall(_message.Message):
-    """Sent only by the leader. Each step sends one report, and then its result. See decision 108."""
+    """Lists, takes, deletes, sends or receives btrfs snapshots of volumes on a node. Only the leader sends this call. For
+    each step, the node sends one report and then its result. See decision 108.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2837,34 +2876,40 @@ class SnapshotCall(_message.Message):
         STEP_LIST: SnapshotCall._Step.ValueType  # 1
         """Reports the snapshots of the volumes."""
         STEP_TAKE: SnapshotCall._Step.ValueType  # 2
-        """Takes the snapshots at one moment. They have one ID."""
+        """Takes the snapshots of all the volumes at the same moment, and with the same ID."""
         STEP_DELETE: SnapshotCall._Step.ValueType  # 3
         STEP_SEND: SnapshotCall._Step.ValueType  # 4
         """After `proceed`, sends the output of `btrfs send` in data frames, compressed with zstd."""
         STEP_RECEIVE: SnapshotCall._Step.ValueType  # 5
-        """Reads those frames. The result follows when the snapshot is on disk. INVALID_ARGUMENT: the stream was refused."""
+        """Reads the data frames of STEP_SEND. The result follows when the snapshot is on disk. The error INVALID_ARGUMENT
+        means that the stream was refused.
+        """
 
     class Step(_Step, metaclass=_StepEnumTypeWrapper): ...
     STEP_UNSPECIFIED: SnapshotCall.Step.ValueType  # 0
     STEP_LIST: SnapshotCall.Step.ValueType  # 1
     """Reports the snapshots of the volumes."""
     STEP_TAKE: SnapshotCall.Step.ValueType  # 2
-    """Takes the snapshots at one moment. They have one ID."""
+    """Takes the snapshots of all the volumes at the same moment, and with the same ID."""
     STEP_DELETE: SnapshotCall.Step.ValueType  # 3
     STEP_SEND: SnapshotCall.Step.ValueType  # 4
     """After `proceed`, sends the output of `btrfs send` in data frames, compressed with zstd."""
     STEP_RECEIVE: SnapshotCall.Step.ValueType  # 5
-    """Reads those frames. The result follows when the snapshot is on disk. INVALID_ARGUMENT: the stream was refused."""
+    """Reads the data frames of STEP_SEND. The result follows when the snapshot is on disk. The error INVALID_ARGUMENT
+    means that the stream was refused.
+    """
 
     STEP_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     NEEDED_BYTES_FIELD_NUMBER: _builtins.int
     step: Global___SnapshotCall.Step.ValueType
     needed_bytes: _builtins.int
-    """STEP_RECEIVE: the size of the group's volumes that travel in full. That of an increment is not known beforehand."""
+    """For STEP_RECEIVE: the total size of the group's volumes that are sent in full. The size of an incremental stream is
+    not known in advance.
+    """
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeSnapshot]:
-        """STEP_SEND and STEP_RECEIVE have one."""
+        """The snapshots to work on. STEP_SEND and STEP_RECEIVE have exactly one."""
 
     def __init__(
         self,
@@ -2959,11 +3004,13 @@ class TransferredVolume(_message.Message):
     """The node that was written. Empty for an export."""
     size_bytes: _builtins.int
     backup_time_unix_ms: _builtins.int
-    """Restore and failover: the moment of the data. 0 for a failover that was a move."""
+    """Restore and failover: when the restored data was captured. 0 for a failover that was carried out as a move."""
     kept_as: _builtins.str
-    """Restore and failover: the volume on `target` that has the data which was there before. Empty if there was none."""
+    """Restore and failover: the name of the volume on `target` in which the replaced data is kept. Empty if there was no
+    such data.
+    """
     is_source_standby: _builtins.bool
-    """Move: the old node has the standby now, so the leader removes its copy."""
+    """Move: whether the old node now has the volume's standby, in which case the leader removes that node's copy."""
     def __init__(
         self,
         *,
@@ -3018,7 +3065,7 @@ class KillCall(_message.Message):
     stop: _builtins.bool
     """Run the pre_stop hooks first, and send SIGKILL after the grace period."""
     grace_ms: _builtins.int
-    """Absent: the container's grace period."""
+    """The grace period for `stop`. If absent, the container's own grace period applies."""
     def __init__(
         self,
         *,
@@ -3155,7 +3202,7 @@ class ImageCommitCall(_message.Message):
     """Settings that override the container's: the object `config` of an OCI image configuration, or empty."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """As in ImageImportCall. They are applied last."""
+        """Dockerfile instructions for the image's configuration, as in ImageImportCall. They are applied last."""
 
     def __init__(
         self,
@@ -3328,7 +3375,7 @@ class RelayCall(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     client: _builtins.str
-    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it.
+    """The client whose share of the node's capacity the call uses (`Caller.share`).
     Safe: the server overwrites it.
     """
     team: _builtins.str
@@ -3337,7 +3384,9 @@ class RelayCall(_message.Message):
     """
     @_builtins.property
     def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Safe: the server overwrites it."""
+        """The team's Team.reserved_images.
+        Safe: the server overwrites it.
+        """
 
     @_builtins.property
     def copy_out(self) -> Global___CopyOutCall: ...
@@ -3444,7 +3493,7 @@ class PortForwardCall(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     port: _builtins.int
-    """0 connects to nothing, and only shows that the caller may reach the task."""
+    """The task's port. With 0, no connection is made, and the call only checks that the caller may reach the task."""
     def __init__(
         self,
         *,
@@ -3659,7 +3708,7 @@ class LogLines(_message.Message):
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogLine]: ...
     @_builtins.property
     def summary(self) -> Global___LogSummary:
-        """Only from a node to the manager."""
+        """Set only in a message from a node to the manager; see LogsCall.wants_summary."""
 
     def __init__(
         self,
@@ -3812,11 +3861,13 @@ class ImageTransfer(_message.Message):
     """The registry, or the host name of the other node."""
     done_bytes: _builtins.int
     total_bytes: _builtins.int
-    """An estimate for transfers between nodes and for compression. Never less than done_bytes."""
+    """The total size, which is an estimate for transfers between nodes and for compression. It is never less than
+    done_bytes.
+    """
     layer: _builtins.str
     """Short ID of the layer that the figures describe; empty if they describe the whole image."""
     volume: _builtins.str
-    """The volume that the figures describe instead of an image."""
+    """The volume that is being transferred, if the figures describe a volume instead of an image."""
     repository: _builtins.str
     """The repository of backups that is being written or read."""
     def __init__(

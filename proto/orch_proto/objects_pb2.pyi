@@ -130,17 +130,17 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     WAIT_REASON_CONDITION: _WaitReason.ValueType  # 1
     """The dependency does not meet its condition yet."""
     WAIT_REASON_PROMOTION: _WaitReason.ValueType  # 2
-    """Its canary has to be promoted. It may be an indirect dependency."""
+    """The canary of a dependency, which may be an indirect one, has to be promoted."""
     WAIT_REASON_STOPPED_ROLLOUT: _WaitReason.ValueType  # 3
-    """Its rollout is paused or was rolled back."""
+    """A dependency's rollout is paused or was rolled back."""
     WAIT_REASON_SIDECAR_TARGET: _WaitReason.ValueType  # 4
-    """The service whose network this one shares was removed."""
+    """The service is a sidecar, and its target, whose network namespace it shares, has been removed."""
     WAIT_REASON_STOPPED_SERVICE: _WaitReason.ValueType  # 10
     """`orch stack stop` has stopped the dependency, which may be an indirect one."""
     WAIT_REASON_START: _WaitReason.ValueType  # 11
-    """After `orch stack start`, the dependency is on its way. This wait blocks the stable revision too."""
+    """The dependency is still starting after `orch stack start`. This wait blocks the stable revision too."""
     WAIT_REASON_DATA: _WaitReason.ValueType  # 5
-    """Its volume is on a node that it may not use, and has to be moved."""
+    """The service's volume has to be moved, because it is on a node that the latest revision may not use."""
 
 class WaitReason(_WaitReason, metaclass=_WaitReasonEnumTypeWrapper): ...
 
@@ -148,17 +148,17 @@ WAIT_REASON_UNCHECKED: WaitReason.ValueType  # 0
 WAIT_REASON_CONDITION: WaitReason.ValueType  # 1
 """The dependency does not meet its condition yet."""
 WAIT_REASON_PROMOTION: WaitReason.ValueType  # 2
-"""Its canary has to be promoted. It may be an indirect dependency."""
+"""The canary of a dependency, which may be an indirect one, has to be promoted."""
 WAIT_REASON_STOPPED_ROLLOUT: WaitReason.ValueType  # 3
-"""Its rollout is paused or was rolled back."""
+"""A dependency's rollout is paused or was rolled back."""
 WAIT_REASON_SIDECAR_TARGET: WaitReason.ValueType  # 4
-"""The service whose network this one shares was removed."""
+"""The service is a sidecar, and its target, whose network namespace it shares, has been removed."""
 WAIT_REASON_STOPPED_SERVICE: WaitReason.ValueType  # 10
 """`orch stack stop` has stopped the dependency, which may be an indirect one."""
 WAIT_REASON_START: WaitReason.ValueType  # 11
-"""After `orch stack start`, the dependency is on its way. This wait blocks the stable revision too."""
+"""The dependency is still starting after `orch stack start`. This wait blocks the stable revision too."""
 WAIT_REASON_DATA: WaitReason.ValueType  # 5
-"""Its volume is on a node that it may not use, and has to be moved."""
+"""The service's volume has to be moved, because it is on a node that the latest revision may not use."""
 Global___WaitReason: _TypeAlias = WaitReason  # noqa: Y015
 
 class _MoveState:
@@ -170,9 +170,9 @@ class _MoveStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MoveState.V
     MOVE_STATE_NONE: _MoveState.ValueType  # 0
     MOVE_STATE_QUEUED: _MoveState.ValueType  # 1
     MOVE_STATE_LEAVING: _MoveState.ValueType  # 2
-    """The task serves until its replacement has proved itself. It keeps this state when it stops."""
+    """The task keeps serving until its replacement has shown that it works. It keeps this state when it stops."""
     MOVE_STATE_ARRIVING: _MoveState.ValueType  # 3
-    """The task is that replacement."""
+    """The task is the replacement of a task that is LEAVING."""
     MOVE_STATE_ABANDONED: _MoveState.ValueType  # 4
 
 class MoveState(_MoveState, metaclass=_MoveStateEnumTypeWrapper): ...
@@ -180,9 +180,9 @@ class MoveState(_MoveState, metaclass=_MoveStateEnumTypeWrapper): ...
 MOVE_STATE_NONE: MoveState.ValueType  # 0
 MOVE_STATE_QUEUED: MoveState.ValueType  # 1
 MOVE_STATE_LEAVING: MoveState.ValueType  # 2
-"""The task serves until its replacement has proved itself. It keeps this state when it stops."""
+"""The task keeps serving until its replacement has shown that it works. It keeps this state when it stops."""
 MOVE_STATE_ARRIVING: MoveState.ValueType  # 3
-"""The task is that replacement."""
+"""The task is the replacement of a task that is LEAVING."""
 MOVE_STATE_ABANDONED: MoveState.ValueType  # 4
 Global___MoveState: _TypeAlias = MoveState  # noqa: Y015
 
@@ -194,13 +194,17 @@ class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutP
     DESCRIPTOR: _descriptor.EnumDescriptor
     ROLLOUT_PHASE_IN_PROGRESS: _RolloutPhase.ValueType  # 0
     ROLLOUT_PHASE_MONITORED: _RolloutPhase.ValueType  # 1
-    """All new tasks have lasted, but an update has not ended, for example because an old task is still stopping."""
+    """All new tasks have passed their monitoring period, but an update has not finished, for example because an old task
+    is still stopping.
+    """
     ROLLOUT_PHASE_SUCCEEDED: _RolloutPhase.ValueType  # 2
     ROLLOUT_PHASE_FAILED: _RolloutPhase.ValueType  # 3
-    """Tasks have failed or have missed the progress deadline. It can still succeed later."""
+    """Tasks have failed or have missed the progress deadline. The rollout can still succeed later."""
     ROLLOUT_PHASE_PAUSED: _RolloutPhase.ValueType  # 4
     ROLLOUT_PHASE_ROLLED_BACK: _RolloutPhase.ValueType  # 5
-    """Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
+    """Stacks only: one of the stack's services was rolled back automatically, or the stack was rolled back while the
+    release was in progress.
+    """
     ROLLOUT_PHASE_SUPERSEDED: _RolloutPhase.ValueType  # 6
     """Stacks only: the next release came while this one was in progress."""
     ROLLOUT_PHASE_CANARY: _RolloutPhase.ValueType  # 450
@@ -209,18 +213,22 @@ class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutP
 class RolloutPhase(_RolloutPhase, metaclass=_RolloutPhaseEnumTypeWrapper):
     """---- stacks ----------------------------------------------------------------------------------------
 
-    How a change to a service, or a release of a stack, has fared. The leader records it.
+    The status of a service's rollout or of a stack's release. The leader evaluates and stores it.
     """
 
 ROLLOUT_PHASE_IN_PROGRESS: RolloutPhase.ValueType  # 0
 ROLLOUT_PHASE_MONITORED: RolloutPhase.ValueType  # 1
-"""All new tasks have lasted, but an update has not ended, for example because an old task is still stopping."""
+"""All new tasks have passed their monitoring period, but an update has not finished, for example because an old task
+is still stopping.
+"""
 ROLLOUT_PHASE_SUCCEEDED: RolloutPhase.ValueType  # 2
 ROLLOUT_PHASE_FAILED: RolloutPhase.ValueType  # 3
-"""Tasks have failed or have missed the progress deadline. It can still succeed later."""
+"""Tasks have failed or have missed the progress deadline. The rollout can still succeed later."""
 ROLLOUT_PHASE_PAUSED: RolloutPhase.ValueType  # 4
 ROLLOUT_PHASE_ROLLED_BACK: RolloutPhase.ValueType  # 5
-"""Stacks only: one of its services was rolled back automatically, or the stack while it was in progress."""
+"""Stacks only: one of the stack's services was rolled back automatically, or the stack was rolled back while the
+release was in progress.
+"""
 ROLLOUT_PHASE_SUPERSEDED: RolloutPhase.ValueType  # 6
 """Stacks only: the next release came while this one was in progress."""
 ROLLOUT_PHASE_CANARY: RolloutPhase.ValueType  # 450
@@ -234,37 +242,41 @@ class _Cause:
 class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CAUSE_NONE: _Cause.ValueType  # 0
-    """It has worked, or only needs time."""
+    """The change has succeeded, or only needs more time."""
     CAUSE_RESTARTING: _Cause.ValueType  # 1
     """A task has crashed, and its replacement may still work."""
     CAUSE_UNPLACED: _Cause.ValueType  # 2
     CAUSE_NODE_DOWN: _Cause.ValueType  # 3
     CAUSE_CRASH_LOOP: _Cause.ValueType  # 4
-    """The others are failures. A task has crashed again, or its restart is too far off."""
+    """This cause and those below are failures. A task has crashed again, or its restart delay is too long to wait for."""
     CAUSE_NOT_RESTARTED: _Cause.ValueType  # 5
-    """A task has failed, and the restart policy allows no other."""
+    """A task has failed, and the restart policy does not allow a replacement."""
     CAUSE_OVERDUE: _Cause.ValueType  # 6
     """A task has missed the progress deadline."""
     CAUSE_FAILING_REQUESTS: _Cause.ValueType  # 7
-    """The new revision fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
+    """The new revision's error rate is significantly higher than the stable revision's. RolloutEvaluation.figures has the
+    counts.
+    """
 
 class Cause(_Cause, metaclass=_CauseEnumTypeWrapper):
     """Why a change to a service has failed, or what blocks it."""
 
 CAUSE_NONE: Cause.ValueType  # 0
-"""It has worked, or only needs time."""
+"""The change has succeeded, or only needs more time."""
 CAUSE_RESTARTING: Cause.ValueType  # 1
 """A task has crashed, and its replacement may still work."""
 CAUSE_UNPLACED: Cause.ValueType  # 2
 CAUSE_NODE_DOWN: Cause.ValueType  # 3
 CAUSE_CRASH_LOOP: Cause.ValueType  # 4
-"""The others are failures. A task has crashed again, or its restart is too far off."""
+"""This cause and those below are failures. A task has crashed again, or its restart delay is too long to wait for."""
 CAUSE_NOT_RESTARTED: Cause.ValueType  # 5
-"""A task has failed, and the restart policy allows no other."""
+"""A task has failed, and the restart policy does not allow a replacement."""
 CAUSE_OVERDUE: Cause.ValueType  # 6
 """A task has missed the progress deadline."""
 CAUSE_FAILING_REQUESTS: Cause.ValueType  # 7
-"""The new revision fails clearly more requests than the stable one. RolloutEvaluation.figures has the counts."""
+"""The new revision's error rate is significantly higher than the stable revision's. RolloutEvaluation.figures has the
+counts.
+"""
 Global___Cause: _TypeAlias = Cause  # noqa: Y015
 
 class _CertificateSource:
@@ -354,7 +366,7 @@ class RootCa(_message.Message):
     def rotation(self) -> Global___RootRotation: ...
     @_builtins.property
     def summary(self) -> Global___RootSummary:
-        """Only in responses."""
+        """Set only in API responses, and not stored."""
 
     def __init__(
         self,
@@ -421,7 +433,9 @@ class RootRotation(_message.Message):
     cross_signed_pem: _builtins.bytes
     started_at_unix_ms: _builtins.int
     dropping: _builtins.bool
-    """All nodes have certificates from the new root, which is now in `RootCa`. Some nodes still trust the old root too."""
+    """Whether the rotation is in its last phase: all nodes have certificates from the new root, which is now in `RootCa`,
+    but some nodes still trust the old root too.
+    """
     def __init__(
         self,
         *,
@@ -472,11 +486,11 @@ class UserCertificate(_message.Message):
     NOT_AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
     LIFETIME_MS_FIELD_NUMBER: _builtins.int
     serial: _builtins.str
-    """In hexadecimal."""
+    """The certificate's serial number, in hexadecimal."""
     issuer_key_id: _builtins.str
     not_after_unix_ms: _builtins.int
     lifetime_ms: _builtins.int
-    """As requested, or 0 if that was not recorded."""
+    """The lifetime that was requested, or 0 if it was not recorded."""
     def __init__(
         self,
         *,
@@ -543,16 +557,16 @@ class WebUiSession(_message.Message):
     SERIAL_FIELD_NUMBER: _builtins.int
     ENDS_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     code_digest: _builtins.bytes
-    """SHA-256 digests. `token_digest` is empty until the code has been used."""
+    """The SHA-256 digests of the code and the token. `token_digest` is empty until the code has been used."""
     token_digest: _builtins.bytes
     user: _builtins.str
     """A user's name, or "local:LOGIN" for a caller of a manager's Unix socket."""
     role: _builtins.str
     team: _builtins.str
     serial: _builtins.str
-    """The certificate that the session depends on. Empty for a local caller."""
+    """The serial number of the user's certificate, with which the session ends. Empty for a local caller."""
     ends_at_unix_ms: _builtins.int
-    """When the code expires or, once it has been used, the session."""
+    """When the code expires or, once the code has been used, when the session expires."""
     def __init__(
         self,
         *,
@@ -622,7 +636,7 @@ class Cluster(_message.Message):
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
     event_key: _builtins.bytes
-    """Encrypts the managers' stored events. Never in responses."""
+    """The key that encrypts the managers' stored events. It is never in responses."""
     local_ca_pem: _builtins.bytes
     """The root of the local CA for routes. Empty until the first route."""
     acme_thumbprint: _builtins.str
@@ -632,7 +646,9 @@ class Cluster(_message.Message):
     reconcile_error: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     upgrade_notes: _builtins.bytes
-    """Unused, but the state of 0.2.0 may have it. It names the objects of teams, so it is never in responses."""
+    """Unused, but a state that version 0.2.0 wrote may have it. It names the objects of teams, so it is never in
+    responses.
+    """
     backups_paused_since_unix_ms: _builtins.int
     """Since when backups and schedules have been paused after a restore, or 0."""
     @_builtins.property
@@ -645,23 +661,27 @@ class Cluster(_message.Message):
     def removed_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedNode]: ...
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
-        """Only `CA.ListUsers` returns these."""
+        """The cluster's users. Only `CA.ListUsers` returns them."""
 
     @_builtins.property
     def expired_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
-        """Those whose last certificate has expired. They have no access, and are kept only to be reported."""
+        """The users whose last certificate has expired. They have no access, and are kept only so that the expiry can be
+        reported.
+        """
 
     @_builtins.property
     def web_ui_sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WebUiSession]:
-        """Oldest first. No call returns their digests."""
+        """The sign-in codes and sessions of the web UI, oldest first. No call returns their digests."""
 
     @_builtins.property
     def teams(self) -> _containers.MessageMap[_builtins.str, _specs_pb2.Team]:
-        """By name. Only `Control.ListTeams` returns these."""
+        """The teams, by name. Only `Control.ListTeams` returns them."""
 
     @_builtins.property
     def former_teams(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of removed teams. A new team with one of them gets what is still marked with it. Never in responses."""
+        """The names of removed teams. A new team with such a name inherits whatever is still marked with that name. Never in
+        responses.
+        """
 
     def __init__(
         self,
@@ -792,7 +812,9 @@ class NodeDescription(_message.Message):
     btrfs_problem: _builtins.str
     """Why the node cannot put volumes on btrfs, and what to do about it. Empty if it can."""
     firewall_problem: _builtins.str
-    """Why no client can reach the node's published ports. Empty if its firewall may admit some, or it has no such ports."""
+    """Why the node's firewall blocks all clients from its published ports. Empty if the firewall may admit some clients,
+    or the node has no published ports.
+    """
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -805,7 +827,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Unused, but nodes of 0.2.0 report it, and its managers store it."""
+        """Unused, but nodes of version 0.2.0 report it, and managers of that version store it."""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -823,7 +845,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def device_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Why the node ignores some specifications or devices."""
+        """Why the node ignores some of its CDI specifications or devices."""
 
     @_builtins.property
     def denied_privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -831,7 +853,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def resource_pressures(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResourcePressure]:
-        """What the node has nearly run out of. Unlike `problems`, they do not keep tasks away."""
+        """The node's disk pressure and memory pressure. Unlike `problems`, these do not stop the node from getting tasks."""
 
     def __init__(
         self,
@@ -866,7 +888,9 @@ Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
 
 @_typing.final
 class ResourcePressure(_message.Message):
-    """A node's status of one resource. It is updated only after a marked change."""
+    """One resource that a node is running out of, such as disk space or memory. The entry is updated only after a
+    significant change.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -877,14 +901,16 @@ class ResourcePressure(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     blocks_tasks: _builtins.bool
-    """This file system is also the subject of one of the node's `problems`."""
+    """Whether the file system is so full that it is also in the node's `problems`, so that the node gets no new tasks."""
     number: _builtins.int
-    """Tells the node's entries for one resource apart, such as two full disks, for as long as they last."""
+    """Distinguishes the node's entries for the same resource, such as two full disks. It stays the same while the
+    pressure lasts.
+    """
     @_builtins.property
     def capacity(self) -> _types_pb2.Capacity: ...
     @_builtins.property
     def consumers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]:
-        """Largest first. Empty until they have been measured."""
+        """What uses the resource, largest first. Empty until the consumers have been measured."""
 
     def __init__(
         self,
@@ -913,18 +939,18 @@ class Consumer(_message.Message):
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """Of a disk: "volume", "images", "cache", "layers", "logs", "state", "pool", and for the rest "files",
+    """For a disk: "volume", "images", "cache", "layers", "logs", "state" or "pool", and for the remainder "files",
     "snapshots" or "uncounted".
-    Of memory: "service", "container", and for the rest "processes".
+    For memory: "service" or "container", and for the remainder "processes".
     """
     name: _builtins.str
-    """Of a volume, service or container. Empty if the reader may not see it."""
+    """The name of the volume, service or container. Empty if the reader may not see it."""
     amount: _builtins.int
-    """In bytes or inodes."""
+    """How much it uses, in bytes or inodes."""
     is_partial: _builtins.bool
-    """It has too many files to count them all."""
+    """Whether `amount` is only a lower bound, because there are too many files to count them all."""
     team: _builtins.str
-    """Who owns the name. The leader sets it."""
+    """The team that owns the volume, service or container. The leader sets it."""
     def __init__(
         self,
         *,
@@ -958,9 +984,13 @@ class NodeStatus(_message.Message):
     """Address seen by the manager."""
     since_unix_ms: _builtins.int
     restored: _builtins.bool
-    """The status comes from a backup: the node has not connected since the restore, and its host may be gone."""
+    """Whether the status comes from a backup. If so, the node has not connected since the restore, and its host may be
+    gone.
+    """
     reported_hostname: _builtins.str
-    """The valid host name that the node reports instead of its registered one, while `message` is the notice of that."""
+    """The valid host name that the node reports, if it differs from the registered one. Set only while `message` is the
+    notice about that difference.
+    """
     def __init__(
         self,
         *,
@@ -1025,7 +1055,7 @@ class NodeCertificate(_message.Message):
     certificate_pem: _builtins.bytes
     not_after_unix_ms: _builtins.int
     issuer_key_id: _builtins.str
-    """Identifier of the key that signed it."""
+    """The ID of the CA key that signed the certificate."""
     roots_digest: _builtins.str
     """The digest of the trusted roots that were sent to the node."""
     last_expiry_unix_ms: _builtins.int
@@ -1069,7 +1099,9 @@ class Node(_message.Message):
     role: _specs_pb2.NodeRole.ValueType
     """The current role, which converges to spec.desired_role."""
     awaits_rejoin: _builtins.bool
-    """Its certificate is revoked. The next host that joins under its name replaces it, with its spec and its volumes."""
+    """Whether the node's certificate has been revoked so that its host can join again. The next host that joins under the
+    node's name replaces the node, and inherits its spec and its volumes.
+    """
     reconcile_error: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     @_builtins.property
@@ -1086,7 +1118,7 @@ class Node(_message.Message):
     def certificate(self) -> Global___NodeCertificate: ...
     @_builtins.property
     def image_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The image names that this worker is authorised to assign: repositories, and teams followed by "*"."""
+        """The image names that this worker is trusted to resolve: repositories, and team names followed by "*"."""
 
     def __init__(
         self,
@@ -1113,7 +1145,7 @@ Global___Node: _TypeAlias = Node  # noqa: Y015
 
 @_typing.final
 class JobRun(_message.Message):
-    """A run of a job, or due times that were skipped or missed."""
+    """One entry in a scheduled job's history: a run, or a span of due times that were skipped or missed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1127,12 +1159,12 @@ class JobRun(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """The job_iteration of its tasks, or 0 if it was skipped or missed."""
+    """The job_iteration of the run's tasks, or 0 if the run was skipped or missed."""
     outcome: Global___RunOutcome.ValueType
     reason: _builtins.str
-    """Why it started, and later why it has this outcome."""
+    """Why the run started or, once it has ended, why it has this outcome."""
     due_unix_ms: _builtins.int
-    """0 if a user started it."""
+    """When the run was due, or 0 if a user started it."""
     last_due_unix_ms: _builtins.int
     """The last of the due times that were skipped or missed."""
     started_at_unix_ms: _builtins.int
@@ -1182,22 +1214,26 @@ class JobStatus(_message.Message):
     next_due_unix_ms: _builtins.int
     """The first due time that has not been handled, or 0 if it has yet to be computed or the job has no replicas."""
     handled_until_unix_ms: _builtins.int
-    """All due times up to this have been handled. A step of the clock does not move it."""
+    """The time up to which all due times have been handled. A step of the system clock does not move it."""
     queued_due_unix_ms: _builtins.int
-    """The due time that waits for the end of the current run, or 0."""
+    """The due time of the run that is queued until the current run ends, or 0 if none is queued."""
     last_success_unix_ms: _builtins.int
     trouble_iteration: _builtins.int
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobRun]:
-        """The other fields are for scheduled jobs. The latest runs, oldest first."""
+        """This field and those below are only for scheduled jobs. The latest runs, oldest first."""
 
     @_builtins.property
     def trouble(self) -> Global___JobRun:
-        """The last run that did not succeed or was missed, until a run after `trouble_iteration` succeeds."""
+        """The last run that did not succeed or was missed. It is cleared when a run with a number above `trouble_iteration`
+        succeeds.
+        """
 
     @_builtins.property
     def used_spans_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The times whose due times are used up, as ascending pairs of a start (excluded) and an end. They never run again."""
+        """The time spans that the schedule has already covered, so that their due times never run again. The list is flat and
+        ascending: each pair of values is a start (exclusive) and an end.
+        """
 
     def __init__(
         self,
@@ -1308,55 +1344,69 @@ class Service(_message.Message):
     restores the earlier number, so slots that the update had not reached are left alone.
     """
     revision: _builtins.int
-    """The number of the latest revision, which `spec` holds together with the settings. A rollback restores a number."""
+    """The number of the latest revision. `spec` contains that revision, together with the settings that are not part of
+    any revision. A rollback restores the earlier number.
+    """
     stable_revision: _builtins.int
-    """The number of the last revision that succeeded: the latest or the previous one. Unset for a new service."""
+    """The number of the last revision whose rollout succeeded, which is either the latest revision or `previous`. Unset
+    for a new service.
+    """
     pending_delete: _builtins.bool
     """The service is being removed and is waiting for its tasks to stop."""
     stack_id: _builtins.str
     global_nodes: _builtins.int
     """Global services only: the number of nodes that should run a task. Unset until the orchestrator has counted them."""
     is_pending_removal: _builtins.bool
-    """It is no longer part of its stack's release, but keeps serving until that has succeeded."""
+    """Whether the stack's current release has dropped the service. It keeps serving until that release has succeeded."""
     rolls_with_pod: _builtins.bool
-    """Sidecars only: the pod's main service has the rollout, and `update_status` is a copy. Unset after a change that
-    running pods take in place.
+    """Sidecars only: whether the rollout is run by the pod's main service, in which case `update_status` is a copy of the
+    main service's. False after a change that running pods apply in place.
     """
     highest_spec_version: _builtins.int
-    """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
+    """The highest spec_version so far, which ensures that no number is used for two different task specs. 0 before the
+    first update.
+    """
     deploy_request_id: _builtins.str
     """Jobs only: the ApplyStackRequest.request_id of the last deploy that started a run."""
     rollout_phase: Global___RolloutPhase.ValueType
-    """How the latest change has fared."""
+    """The rollout status of the latest change."""
     scaled: _builtins.bool
-    """The replica count was set on its own, not as part of a release. A rollback of the stack keeps it."""
+    """Whether the replica count was set by scaling, and not as part of a release. If so, a rollback of the stack keeps
+    the count.
+    """
     idle_since_unix_ms: _builtins.int
     """Since when the service has been scaled to zero for lack of requests, or 0. Its spec keeps the replica count."""
     unrouted_at_unix_ms: _builtins.int
-    """When it lost its last route, while the requests to that may still be in flight. Otherwise 0."""
+    """When the service lost its last route, for as long as requests to that route may still be in flight. Otherwise 0."""
     reconcile_error: _builtins.str
     """Why the leader cannot process this object; empty if it can. See "Reconcile errors" in docs/internals/manager.md."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     has_completed: _builtins.bool
-    """The latest revision has run to its end, which tells a one-shot task from a server."""
+    """Whether the latest revision has run to completion, which distinguishes a one-shot task from a server."""
     is_skipped: _builtins.bool
-    """A rollback has restored this job or one-shot task. It counts as completed, and gets no tasks."""
+    """Whether a rollback has restored this job or one-shot task without running it. It counts as completed, and gets no
+    tasks.
+    """
     stopped_since_unix_ms: _builtins.int
-    """When `orch stack stop` stopped it, or 0. Its spec keeps the replica count."""
+    """When `orch stack stop` stopped the service, or 0 if it is not stopped. Its spec keeps the replica count."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
     def previous(self) -> Global___Revision:
-        """The stable revision while there is a new revision. Otherwise the one that the latest has replaced."""
+        """While a new revision is being rolled out, the stable revision. Otherwise, the revision that the latest one
+        replaced.
+        """
 
     @_builtins.property
     def endpoint(self) -> _types_pb2.Endpoint: ...
     @_builtins.property
     def routes_and_ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteOrPort]:
-        """Where the routes and published ports that it serves differ from those in `spec`. Empty outside a release."""
+        """The differences between the routes and published ports that the service serves and those in `spec`. Empty except
+        during a release.
+        """
 
     @_builtins.property
     def update_status(self) -> _types_pb2.UpdateStatus:
@@ -1366,13 +1416,17 @@ class Service(_message.Message):
     def job_status(self) -> Global___JobStatus: ...
     @_builtins.property
     def wait(self) -> Global___Wait:
-        """What keeps the latest revision, or a job's run, from starting. A dependency that fails later sets nothing."""
+        """What the latest revision, or a job's run, must wait for before it can start. It is not set for a dependency that
+        fails after the start.
+        """
 
     @_builtins.property
     def evaluation(self) -> Global___RolloutEvaluation: ...
     @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
-        """The certificates for the hosts of its routes, sorted by host. A new host is missing until the issuer has seen it."""
+        """The certificates for the host names of the service's routes, sorted by host. A new host is missing until the
+        certificate issuer has processed it.
+        """
 
     @_builtins.property
     def autoscale(self) -> Global___AutoscaleStatus: ...
@@ -1382,17 +1436,19 @@ class Service(_message.Message):
 
     @_builtins.property
     def protected_hosts(self) -> _containers.MessageMap[_builtins.str, Global___HostAccessRules]:
-        """The access rules in force on the hosts of its routes and on `wildcard_served_hosts`.
-        See docs/decisions/0103-access-rules.md.
+        """The access rules in force, by host name, for the hosts of the service's routes and for `wildcard_served_hosts`. See
+        docs/decisions/0103-access-rules.md.
         """
 
     @_builtins.property
     def wildcard_served_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The protected hosts that have no route left, and that its wildcards serve. Sorted."""
+        """The host names with access rules that no longer have a route of their own, and that this service's wildcard routes
+        now serve. Sorted.
+        """
 
     @_builtins.property
     def removed_access_rules(self) -> _containers.MessageMap[_builtins.str, Global___RemovedAccessRules]:
-        """As in Stack, for a service that has none."""
+        """Like Stack.removed_access_rules, for a service that is in no stack."""
 
     def __init__(
         self,
@@ -1455,7 +1511,9 @@ class RemovedAccessRules(_message.Message):
     LAST_FIELD_NUMBER: _builtins.int
     IS_REPLACED_FIELD_NUMBER: _builtins.int
     is_replaced: _builtins.bool
-    """The host has been served without them since, openly or by its wildcard. They return only in place of older rules."""
+    """Whether the host has since been served without these rules, either publicly or by a wildcard route. If so, they are
+    restored only in place of older rules.
+    """
     @_builtins.property
     def last(self) -> Global___HostAccessRules: ...
     def __init__(
@@ -1482,7 +1540,9 @@ class HostAccessRules(_message.Message):
     forward_auth_owner: _builtins.str
     """Identifies the stack or service that may answer `access_rules.forward_auth`."""
     forward_auth_route_path: _builtins.str
-    """The path of the route that `access_rules.forward_auth` has led to. No route with a shorter one may answer it."""
+    """The path of the route to which `access_rules.forward_auth` has resolved. A route with a shorter path may never
+    answer the forward-auth requests.
+    """
     @_builtins.property
     def access_rules(self) -> _types_pb2.AccessRules: ...
     def __init__(
@@ -1511,14 +1571,16 @@ class RouteOrPort(_message.Message):
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_PENDING_FIELD_NUMBER: _builtins.int
     is_moving: _builtins.bool
-    """It is moving to a new service of the stack. This service keeps it until the new service has succeeded."""
+    """Whether the route or port is moving to a new service of the stack. This service keeps it until the new service's
+    rollout has succeeded.
+    """
     is_pending: _builtins.bool
-    """Another service serves it at present."""
+    """Whether this service only claims the route or port, while another service still serves it."""
     @_builtins.property
     def route(self) -> _types_pb2.Route: ...
     @_builtins.property
     def port(self) -> _types_pb2.PortConfig:
-        """With its number."""
+        """A published port, with its allocated number."""
 
     def __init__(
         self,
@@ -1540,7 +1602,7 @@ Global___RouteOrPort: _TypeAlias = RouteOrPort  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):
-    """An earlier state of all that a service's tasks need in order to serve."""
+    """An earlier revision of a service: everything that its tasks needed in order to serve."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1553,20 +1615,26 @@ class Revision(_message.Message):
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     spec_version: _builtins.int
-    """What its tasks record. Revisions that can take over each other's tasks share it."""
+    """The spec_version that the revision's tasks have. Revisions that can take over each other's tasks have the same
+    value.
+    """
     phase: Global___RolloutPhase.ValueType
-    """SUCCEEDED, or SUPERSEDED for a new revision that was given up. Only the first can be restored."""
+    """SUCCEEDED, or SUPERSEDED for a new revision that was abandoned. Only a SUCCEEDED revision can be restored."""
     stays_stopped: _builtins.bool
-    """`orch stack start` found a new revision, and this revision has had no task since."""
+    """Whether `orch stack start` found a new revision to start, and this revision has had no task since then."""
     has_completed: _builtins.bool
-    """As in Service."""
+    """Whether the revision has run to completion; see Service.has_completed."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec:
-        """The settings in it are those that a rollback restores. Until then, the service's own apply."""
+        """The service's spec at this revision. Its settings (see Effect) apply only after a rollback has restored them. Until
+        then, the service's current settings apply.
+        """
 
     @_builtins.property
     def lost_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The slots (numbers or node IDs) whose volumes a new revision has taken over. Only a rollback takes them back."""
+        """The slots (numbers or node IDs) whose volumes a new revision has taken over. Only a rollback returns them to this
+        revision.
+        """
 
     def __init__(
         self,
@@ -1600,10 +1668,10 @@ class Wait(_message.Message):
     service: _builtins.str
     """The name of the awaited service."""
     message: _builtins.str
-    """For people, such as "waits for shop_db to be healthy (1 of 3)"."""
+    """The reason in words, such as "waits for shop_db to be healthy (1 of 3)"."""
     since_unix_ms: _builtins.int
     accepts_stable: _builtins.bool
-    """A job's run that is not part of a release: whichever revision of a dependency serves will do."""
+    """Whether any serving revision of a dependency is enough. This is set for a job's run that is not part of a release."""
     def __init__(
         self,
         *,
@@ -1623,7 +1691,7 @@ Global___Wait: _TypeAlias = Wait  # noqa: Y015
 
 @_typing.final
 class FailingRoute(_message.Message):
-    """A route that the leader has marked as failing. It is written again only when it changes markedly."""
+    """A route that the leader has marked as failing. The record is rewritten only when it changes significantly."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1640,7 +1708,7 @@ class FailingRoute(_message.Message):
         CAUSE_CONNECTION: FailingRoute._Cause.ValueType  # 3
         """Connections to the tasks fail, or their responses are not HTTP."""
         CAUSE_NO_ANSWER: FailingRoute._Cause.ValueType  # 4
-        """The tasks accept requests and stay silent."""
+        """The tasks accept requests, but never answer."""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     CAUSE_UNSPECIFIED: FailingRoute.Cause.ValueType  # 0
@@ -1650,7 +1718,7 @@ class FailingRoute(_message.Message):
     CAUSE_CONNECTION: FailingRoute.Cause.ValueType  # 3
     """Connections to the tasks fail, or their responses are not HTTP."""
     CAUSE_NO_ANSWER: FailingRoute.Cause.ValueType  # 4
-    """The tasks accept requests and stay silent."""
+    """The tasks accept requests, but never answer."""
 
     HOST_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
@@ -1667,13 +1735,13 @@ class FailingRoute(_message.Message):
     path: _builtins.str
     port: _builtins.int
     cause: Global___FailingRoute.Cause.ValueType
-    """That of most errors."""
+    """The cause of most of the errors."""
     error_percent: _builtins.int
     since_unix_ms: _builtins.int
     node_id: _builtins.str
-    """The ingress node that has the errors, if requests through the others succeed."""
+    """The ingress node on which the errors occur, if requests through the other nodes succeed."""
     finding: _types_pb2.TaskFinding.ValueType
-    """What explains the errors in one of the tasks, and the node of that task."""
+    """What an examination of one of the tasks has found to explain the errors, and the node of that task."""
     finding_node_id: _builtins.str
     protocol: _types_pb2.RouteProtocol.ValueType
     @_builtins.property
@@ -1705,7 +1773,7 @@ Global___FailingRoute: _TypeAlias = FailingRoute  # noqa: Y015
 
 @_typing.final
 class AutoscaleStatus(_message.Message):
-    """The conclusions of the autoscaler. The usage itself is only in the leader's memory."""
+    """The autoscaler's stored status for a service. The measured usage is kept only in the leader's memory."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1713,10 +1781,12 @@ class AutoscaleStatus(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     SHORT_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     changes: _builtins.int
-    """How often it has changed the replica count, and why it last did."""
+    """How often the autoscaler has changed the replica count, and the reason for the last change."""
     reason: _builtins.str
     short_since_unix_ms: _builtins.int
-    """Since when the maximum has been too low, if that is longer than the scale-down delay. Otherwise 0."""
+    """Since when the service has needed more than its maximum number of replicas, once that has lasted longer than the
+    scale-down delay. Otherwise 0.
+    """
     def __init__(
         self,
         *,
@@ -1744,14 +1814,16 @@ class Refusal(_message.Message):
     NODE_COUNT_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
-    """A filter of the scheduler, such as "resource" or "constraint"; or "volume", "lost" or "quota"."""
+    """The scheduler's filter that refused the nodes, such as "resource" or "constraint", or else "volume", "lost" or
+    "quota".
+    """
     reason: _builtins.str
     node_count: _builtins.int
     volume: _builtins.str
     """The volume that ties the task to these nodes, if any."""
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first few of these nodes. A quota refuses no node in particular."""
+        """The first few of the refused nodes. Empty for a quota, which refuses no node in particular."""
 
     def __init__(
         self,
@@ -1782,7 +1854,7 @@ class TaskMove(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     state: Global___MoveState.ValueType
     node_id: _builtins.str
-    """The destination."""
+    """The node that the task moves to."""
     node_name: _builtins.str
     reason: _builtins.str
     """Why the task moves, or why the move was abandoned."""
@@ -1908,23 +1980,29 @@ class Task(_message.Message):
     running_since_unix_ms: _builtins.int
     """When the task first reached RUNNING, or 0 if it never did. With a health check, RUNNING implies healthy."""
     container_removed: _builtins.bool
-    """The Docker API no longer lists the container of this finished task (`docker rm`)."""
+    """Whether `docker rm` has removed the container of this finished task, so that the Docker API no longer lists it."""
     is_on_only_node: _builtins.bool
-    """No other node met the constraints when the task was assigned. Set only if a mount has create_on_only_node."""
+    """Whether no other node met the constraints when the task was assigned. Set only if a mount has create_on_only_node."""
     graceful_replacement_since_unix_ms: _builtins.int
-    """Since when the task has been due to stop, but keeps running until another one can take over. Otherwise 0."""
+    """When the task's graceful replacement began: it is due to stop, but keeps running until another task can take over.
+    Otherwise 0.
+    """
     awaits_proxy: _builtins.bool
-    """The stopping task keeps serving until a proxy that polls the Docker API can have noticed."""
+    """Whether the stopping task keeps serving until a proxy that polls the Docker API, such as Traefik, has had time to
+    notice.
+    """
     is_provisional: _builtins.bool
-    """The leader has not let this task of a job start, so its process has certainly not run. Not in assignments."""
+    """Whether this task of a job still awaits the leader's permission to start, so that its process has certainly not
+    run. Not sent in assignments.
+    """
     finishes_requests: _builtins.bool
-    """The stopping task may be answering requests to its service's routes. Set only in assignments."""
+    """Whether the stopping task may still be answering requests to its service's routes. Set only in assignments."""
     stop_first_reason: _builtins.str
     """Why the slot's old task was stopped before this one ran, although the service asks for start-first."""
     target_task_id: _builtins.str
-    """In a pod: the task whose network namespace this one shares. It runs only while that task does."""
+    """For a sidecar: the task whose network namespace this task shares. This task runs only while that one does."""
     replaced_for: _builtins.str
-    """On the main task of a pod: the name of the sidecar for which the pod is being replaced."""
+    """On the main task of a pod: the name of the sidecar that has caused the pod to be replaced."""
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     @_builtins.property
@@ -1943,18 +2021,20 @@ class Task(_message.Message):
     def assigned_resources(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.GenericResource]: ...
     @_builtins.property
     def assigned_devices(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Device]:
-        """What the task has got for its device requests. A standalone container gets them when it is started."""
+        """The devices that were assigned for the task's device requests. A standalone container gets its devices when it is
+        started.
+        """
 
     @_builtins.property
     def expected_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The volumes whose data was on the node when the task was assigned, each with the generation of that copy.
-        The node rejects the task if one of them is missing or has been replaced.
-        Until it is assigned, the volumes of the move or import that has restarted it.
+        """The volumes whose data was on the node when the task was assigned, each with the generation of that copy. The node
+        rejects the task if one of these copies is missing or has been replaced. Before the task is assigned, the keys are
+        the volumes whose move or import has restarted the task.
         """
 
     @_builtins.property
     def btrfs_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes that its node must create as subvolumes, if it does not have them. Set only in assignments."""
+        """The volumes that the node must create as btrfs subvolumes if it does not have them. Set only in assignments."""
 
     @_builtins.property
     def move(self) -> Global___TaskMove: ...
@@ -1964,7 +2044,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def runs(self) -> Global___EarlierRuns:
-        """Standalone containers only. Absent in the first task."""
+        """Standalone containers only: the history of the container's earlier runs. Absent in its first task."""
 
     def __init__(
         self,
@@ -2032,7 +2112,7 @@ class EarlierRuns(_message.Message):
     """How often the restart policy has restarted the container since its user started it."""
     @_builtins.property
     def previous(self) -> _types_pb2.ContainerStatus:
-        """The last run that started."""
+        """The status of the container's last run that started."""
 
     def __init__(
         self,
@@ -2051,7 +2131,7 @@ Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
 
 @_typing.final
 class RolloutEvaluation(_message.Message):
-    """How the leader evaluates the latest change to a service. The result is `Service.rollout_phase`."""
+    """The details of the leader's evaluation of a service's latest change. The result is `Service.rollout_phase`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2066,18 +2146,24 @@ class RolloutEvaluation(_message.Message):
     since_unix_ms: _builtins.int
     """When the change was made. 0 for a new service."""
     excused_until_unix_ms: _builtins.int
-    """Crashes until then happened while other services of the stack were starting."""
+    """Crashes up to this time do not count as a crash loop, because other services of the stack were still starting."""
     cause: Global___Cause.ValueType
     task_id: _builtins.str
-    """The task that first showed the cause. It may have left the history."""
+    """The task that first showed the cause. It may since have been deleted from the task history."""
     old_service_id: _builtins.str
-    """A new service takes over a route of this one. It cannot succeed until their requests have been compared."""
+    """For a new service that takes over a route: the ID of the old service that had the route. The new service cannot
+    succeed until their error rates have been compared.
+    """
     baseline_requests: _builtins.int
-    """The recent requests of the stable revision or the old service, and the 5xx answers among them, for the next leader."""
+    """The recent requests of the stable revision or the old service, and how many of them got a 5xx status. They are
+    stored so that the next leader has this baseline too.
+    """
     baseline_errors: _builtins.int
     @_builtins.property
     def figures(self) -> Global___RequestFigures:
-        """With CAUSE_FAILING_REQUESTS, and after the automatic rollback that it has caused."""
+        """The request counts that failed the rollout. Set with CAUSE_FAILING_REQUESTS, and kept after the automatic rollback
+        that follows.
+        """
 
     def __init__(
         self,
@@ -2101,8 +2187,8 @@ Global___RolloutEvaluation: _TypeAlias = RolloutEvaluation  # noqa: Y015
 
 @_typing.final
 class RequestFigures(_message.Message):
-    """The requests to routes that have failed a new revision, and those of the stable revision that they were compared
-    with.
+    """The request and error counts that have failed a new revision's rollout, and the stable revision's counts with which
+    they were compared.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2204,26 +2290,30 @@ class StackRelease(_message.Message):
     """Rollbacks only: the release that was restored, and the ApplyStackRequest.request_id."""
     request_id: _builtins.str
     keeps_pending_removals: _builtins.bool
-    """A user has removed or rolled back a service since the deploy, so success does not remove the services pending
-    removal.
+    """Whether a user has removed or rolled back a service since the deploy. If so, the release's success does not remove
+    the services that are pending removal.
     """
     is_piecemeal: _builtins.bool
-    """It was made by writes to single objects, as `docker stack deploy` sends them. Further ones may still amend it."""
+    """Whether the release was made by writes to single objects, as `docker stack deploy` sends them. Further such writes
+    may still amend it.
+    """
     is_service_rollback: _builtins.bool
-    """It was made by the rollback of a single service, so it has no `restored_release`."""
+    """Whether the release was made by the rollback of a single service, in which case it has no `restored_release`."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec:
         """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
 
     @_builtins.property
     def secret_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The objects that hold the data, by name. They are kept for as long as this release is."""
+        """The IDs of the secrets and configs that have the release's data, by name. They are kept for as long as this release
+        is.
+        """
 
     @_builtins.property
     def config_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def completed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Its jobs, and the one-shot tasks that had completed when it was replaced."""
+        """The names of the release's jobs, and of the one-shot tasks that had completed when the release was replaced."""
 
     @_builtins.property
     def atomic(self) -> Global___AtomicRelease: ...
@@ -2257,7 +2347,7 @@ Global___StackRelease: _TypeAlias = StackRelease  # noqa: Y015
 
 @_typing.final
 class AtomicRelease(_message.Message):
-    """The leader rolls this release of a stack back if it fails."""
+    """The state of an atomic release, which the leader rolls back to `fallback_release` if it fails."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2268,12 +2358,12 @@ class AtomicRelease(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     fallback_release: _builtins.int
     deadline_unix_ms: _builtins.int
-    """0 once the release only waits for a promotion."""
+    """When the release times out. 0 once it only waits for a canary's promotion."""
     refusal: _builtins.str
-    """Why the rollback was refused, or else its warnings."""
+    """Why the rollback was refused or, if it was carried out, its warnings."""
     @_builtins.property
     def failure(self) -> Global___ReleaseFailure:
-        """Set when the leader has given the release up."""
+        """Why the release failed. Set when the leader has given up on it."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -2303,7 +2393,7 @@ class ReleaseFailure(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """The name of the service, what happened to it, and the task that shows it, if any."""
+    """The name of the service that failed, what happened to it, and the task that shows the failure, if any."""
     reason: _builtins.str
     task_id: _builtins.str
     at_unix_ms: _builtins.int
@@ -2366,7 +2456,9 @@ class Stack(_message.Message):
     team: _builtins.str
     """The team that owns it. Empty for the administrators."""
     stopped_since_unix_ms: _builtins.int
-    """Since when the whole stack has been stopped; 0 once all its services are started. New ones begin stopped."""
+    """When the whole stack was stopped, or 0 once all its services have been started. While it is set, new services begin
+    stopped.
+    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -2375,11 +2467,13 @@ class Stack(_message.Message):
     def current(self) -> Global___StackRelease: ...
     @_builtins.property
     def history(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackRelease]:
-        """Newest first, at most 10."""
+        """The earlier releases, newest first. At most 10."""
 
     @_builtins.property
     def removed_access_rules(self) -> _containers.MessageMap[_builtins.str, Global___RemovedAccessRules]:
-        """The last access rules of the hosts that have none now, and that a rollback could restore."""
+        """The last access rules of the hosts that have none now, by host name. They are kept while a rollback could restore
+        the host, so that it does not come back unprotected.
+        """
 
     def __init__(
         self,
@@ -2405,7 +2499,9 @@ Global___Stack: _TypeAlias = Stack  # noqa: Y015
 
 @_typing.final
 class RemovedContainers(_message.Message):
-    """The standalone containers that were last removed from a node. It tells a removal from a state that has forgotten one."""
+    """The standalone containers that were most recently removed from a node. With this record, the node can distinguish a
+    container that a user has removed from one that the cluster's state has lost.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2418,7 +2514,7 @@ class RemovedContainers(_message.Message):
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Oldest first."""
+        """The containers' service IDs, oldest first."""
 
     def __init__(
         self,
@@ -2473,7 +2569,9 @@ class Network(_message.Message):
 
     @_builtins.property
     def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The stacks and services that were guests and have no team now, as prefixes. Their names stay confined."""
+        """The name prefixes of the stacks and services that joined this network as guests, and that no longer have a team.
+        They remain guests, so other stacks still resolve only their full names.
+        """
 
     def __init__(
         self,
@@ -2500,7 +2598,7 @@ Global___Network: _TypeAlias = Network  # noqa: Y015
 
 @_typing.final
 class Secret(_message.Message):
-    """Unlike a config, a secret has no digest, because that would let a reader verify guesses."""
+    """A stored secret. Unlike a config, it has no digest of its content, because a reader could use that to verify guesses."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2629,27 +2727,31 @@ class VolumeCopy(_message.Message):
     CONVERSION_FAILURE_FIELD_NUMBER: _builtins.int
     IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """"NODE_ID/VOLUME" """
+    """The ID has the form "NODE_ID/VOLUME"."""
     volume: _builtins.str
     node_id: _builtins.str
     state: _types_pb2.VolumeCopyState.ValueType
     is_shared: _builtins.bool
-    """The data did not come from a replica, but from a container, a job or an import. New replicas share it."""
+    """Whether the data came from a container, a job or an import, and not from a service's replica. If so, new replicas
+    share this copy.
+    """
     generation: _builtins.int
-    """Counts how often a move, a restore or a user has made it current again."""
+    """How often a move, a restore or a user has made this copy current again."""
     stale_below: _builtins.int
-    """The node's LocalVolume.stale_below, if that contradicts a current copy's record after a restore of the
-    managers.
+    """The node's LocalVolume.stale_below, if the node knows that the copy is stale although this record says that it is
+    current. That can happen after the managers have been restored from a backup.
     """
     node_name: _builtins.str
     """Only for a lost copy: the name that its node had."""
     is_subvolume: _builtins.bool
-    """Its data is a btrfs subvolume in its node's pool."""
+    """Whether the data is a subvolume in the node's btrfs pool."""
     is_leased: _builtins.bool
-    """Its node lets the tasks that mount it answer only while the leader renews their lease."""
+    """Whether the copy needs a failover lease. If so, its node fences the tasks that mount it unless the leader keeps
+    renewing the lease.
+    """
     is_unconfirmed: _builtins.bool
-    """It is on record only because its node has listed it, and a compromised node can list any name. So that node gets
-    no password or data for it until a task starts there, or a person names the node.
+    """Whether the only evidence of this copy is that its node has listed it. A compromised node can list any name, so the
+    node gets no password or data for the volume until a task starts there, or a user names the node.
     """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -2659,20 +2761,20 @@ class VolumeCopy(_message.Message):
 
     @_builtins.property
     def lock(self) -> Global___VolumeLock:
-        """Set while a move or an import needs the copy for itself."""
+        """Set while a move or an import has exclusive use of the copy."""
 
     @_builtins.property
     def left_by(self) -> Global___VolumeDeclaration:
-        """Set when a stack that mounts it is removed."""
+        """How removed stacks had declared the volume. Set when a stack that mounts it is removed."""
 
     @_builtins.property
     def standby(self) -> Global___VolumeStandby:
-        """Only for a current or a lost copy."""
+        """The copy's standby on another node. Set only for a current or a lost copy."""
 
     @_builtins.property
     def conversion_failure(self) -> _backups_pb2.LastingFailure:
-        """Why it still has the form that its policy does not ask for. With a code, the leader does not try again
-        automatically.
+        """Why the copy could not be converted to or from btrfs, as the volume's policy requires. If the failure has a code,
+        the leader does not retry automatically.
         """
 
     def __init__(
@@ -2706,7 +2808,7 @@ Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
 
 @_typing.final
 class VolumeStandby(_message.Message):
-    """The newest snapshot of a copy that another node has received in full. See decision 108."""
+    """The standby of a volume's copy: the newest snapshot that another node has received in full. See decision 108."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2716,16 +2818,18 @@ class VolumeStandby(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     IS_FINAL_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
-    """Empty until the first snapshot has arrived."""
+    """The node that has the standby. Empty until the first snapshot has arrived."""
     snapshot_id: _builtins.str
-    """The volumes of a group have the same one."""
+    """The snapshot's ID. Volumes that are snapshotted together as a group have the same ID."""
     taken_at_unix_ms: _builtins.int
-    """It has all that was written before this time, by the leader's clock."""
+    """When the snapshot was taken, by the leader's clock. It contains everything that was written before this time."""
     is_final: _builtins.bool
-    """It was taken after the copy's node had stopped its tasks for a shutdown, and that node has not returned."""
+    """Whether the snapshot was taken after the copy's node had stopped its tasks for a shutdown, and that node has not
+    returned since.
+    """
     @_builtins.property
     def failure(self) -> _backups_pb2.LastingFailure:
-        """Set from a failed attempt until the next success."""
+        """Why sending snapshots is failing. Set from a failed attempt until the next success."""
 
     def __init__(
         self,
@@ -2746,7 +2850,7 @@ Global___VolumeStandby: _TypeAlias = VolumeStandby  # noqa: Y015
 
 @_typing.final
 class VolumeDeclaration(_message.Message):
-    """How removed stacks have declared a volume."""
+    """How a volume was declared by stacks that have since been removed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2754,11 +2858,11 @@ class VolumeDeclaration(_message.Message):
     AS_EXTERNAL_FIELD_NUMBER: _builtins.int
     IS_SHARED_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
-    """The last one that had it as its own."""
+    """The last stack that declared the volume as its own, and not as external."""
     as_external: _builtins.bool
-    """A stack has had it as an external volume since then."""
+    """Whether a stack has used the volume as an external volume since then."""
     is_shared: _builtins.bool
-    """Another stack has had it as its own before."""
+    """Whether an earlier, different stack also declared the volume as its own."""
     def __init__(
         self,
         *,
@@ -2783,7 +2887,7 @@ class VolumeReplicas(_message.Message):
     service_name: _builtins.str
     @_builtins.property
     def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """0 stands for the task of a global service."""
+        """The replicas' slots. 0 means the task of a global service."""
 
     def __init__(
         self,
@@ -2813,13 +2917,15 @@ class VolumeLock(_message.Message):
     target_node_id: _builtins.str
     """The node that gets the new data. Empty for an import to this copy's node."""
     is_new: _builtins.bool
-    """The record was created only for this lock, and is dropped if the import fails."""
+    """Whether the VolumeCopy was created only for this lock. If so, it is deleted if the import fails."""
     is_import: _builtins.bool
-    """The new data comes from an archive."""
+    """Whether the operation is an import, whose new data comes from an archive."""
     backup_time_unix_ms: _builtins.int
-    """Only for a restore, which is an import too: the time of its backup."""
+    """For a restore, which also counts as an import: the time of the backup that is being restored."""
     is_failover: _builtins.bool
-    """The new data comes from the standby, which is a restore too. The copy's lease is not renewed."""
+    """Whether the operation is a failover, a kind of restore whose new data comes from the standby. The copy's lease is
+    then not renewed.
+    """
     def __init__(
         self,
         *,
@@ -2842,7 +2948,8 @@ Global___VolumeLock: _TypeAlias = VolumeLock  # noqa: Y015
 class Notifications(_message.Message):
     """---- notifications ---------------------------------------------------------------------------------
 
-    Exists once, while there are receivers. No call but Backup returns it, because the URLs are secrets.
+    The notification receivers and their state. The store has one such object while there are receivers. Only
+    Control.Backup returns it, because the URLs are secrets.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2879,7 +2986,7 @@ class Notifications(_message.Message):
     def receivers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Receiver]: ...
     @_builtins.property
     def urls(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the ID of the receiver."""
+        """The receivers' full URLs, by receiver ID."""
 
     @_builtins.property
     def record(self) -> Global___NotificationRecord: ...
@@ -2902,7 +3009,7 @@ Global___Notifications: _TypeAlias = Notifications  # noqa: Y015
 
 @_typing.final
 class Receiver(_message.Message):
-    """Where notifications or heartbeats go."""
+    """A receiver of notifications or heartbeats, such as a chat channel or a webhook."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2920,17 +3027,17 @@ class Receiver(_message.Message):
     masked_url: _builtins.str
     """The URL without the parts that may be secret."""
     heartbeat: _builtins.bool
-    """It gets a request every minute instead of messages."""
+    """Whether the receiver is a heartbeat monitor, which gets a request every minute instead of messages."""
     added_by: _builtins.str
     queued: _builtins.int
     only_critical: _builtins.bool
     @_builtins.property
     def last_delivery(self) -> Global___Delivery:
-        """Only in responses: the last attempt, and the number of messages that wait."""
+        """Only in responses: the last delivery attempt, and the number of messages that are queued for the receiver."""
 
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """If there are any, it hears only of the problems of these stacks."""
+        """If not empty, the receiver is notified only of the problems of these stacks."""
 
     def __init__(
         self,
@@ -2961,7 +3068,7 @@ class Delivery(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     at_unix_ms: _builtins.int
     error: _builtins.str
-    """Why it failed, or empty. It never quotes the URL."""
+    """Why the delivery failed, or empty if it succeeded. The text never quotes the URL."""
     def __init__(
         self,
         *,
@@ -2978,7 +3085,7 @@ Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
 
 @_typing.final
 class NotificationRecord(_message.Message):
-    """What the next leader needs in order to neither repeat nor forget a message."""
+    """The stored state of notifications, which the next leader needs in order to neither repeat nor lose a message."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3013,15 +3120,15 @@ class NotificationRecord(_message.Message):
 
     @_builtins.property
     def cleared(self) -> _containers.RepeatedCompositeFieldContainer[Global___Announcement]:
-        """The problems that were cleared recently. They show which ones keep coming back."""
+        """The problems that were cleared recently, which are kept to detect flapping."""
 
     @_builtins.property
     def outbox(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notification]:
-        """Oldest first."""
+        """The messages that have not been delivered to all their receivers, oldest first."""
 
     @_builtins.property
     def deliveries(self) -> _containers.MessageMap[_builtins.str, Global___Delivery]:
-        """By the ID of the receiver."""
+        """The last delivery attempt, by receiver ID."""
 
     def __init__(
         self,
@@ -3052,21 +3159,21 @@ class Announcement(_message.Message):
     RECEIVER_IDS_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """ClusterProblem.key"""
+    """The problem's ClusterProblem.key."""
     subject: _builtins.str
-    """Such as "node node-2"."""
+    """What the problem is about, such as "node node-2"."""
     severity: _builtins.int
-    """The worst among the problems with the same first cause."""
+    """The highest severity among the problems with the same root cause."""
     at_unix_ms: _builtins.int
-    """The problems of one message have the same time."""
+    """When the problem was announced. The problems of one message have the same time."""
     is_consequence: _builtins.bool
-    """It follows from another announced problem."""
+    """Whether the problem is a consequence of another announced problem."""
     is_flapping: _builtins.bool
     summary: _builtins.str
     """The start of ClusterProblem.summary."""
     @_builtins.property
     def receiver_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Who was told."""
+        """The receivers that were notified of the problem."""
 
     def __init__(
         self,
@@ -3125,7 +3232,7 @@ Global___Notification: _TypeAlias = Notification  # noqa: Y015
 
 @_typing.final
 class CertificateStatus(_message.Message):
-    """What users may know about the certificate that is served for a host."""
+    """The public status of the certificate that is served for a host name. It contains no keys."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3149,21 +3256,25 @@ class CertificateStatus(_message.Message):
     not_before_unix_ms: _builtins.int
     not_after_unix_ms: _builtins.int
     is_provisional: _builtins.bool
-    """The local CA's certificate is only the fallback until an order succeeds."""
+    """Whether this is a certificate from the local CA that is served only until an ACME order succeeds."""
     error: _builtins.str
-    """Why the last attempt to obtain or renew it failed, and what to do about it. Empty after a success."""
+    """Why the last attempt to obtain or renew the certificate failed, and what to do about it. Empty after a success."""
     next_attempt_unix_ms: _builtins.int
-    """When it will be ordered or renewed next, or 0 if orch does not renew it."""
+    """When the certificate will next be ordered or renewed, or 0 if orch does not renew it."""
     terms_url: _builtins.str
-    """The CA's terms of service, if the host's last order was the cluster's first one there, which accepted them."""
+    """The URL of the CA's terms of service. Set if the host's last order was the cluster's first order at that CA, and so
+    accepted the terms.
+    """
     terms_unix_ms: _builtins.int
-    """When they were accepted."""
+    """When the terms were accepted."""
     certificate_id: _builtins.str
-    """Only in a service: the secret that its routes named for the host. If they name another, this status is out of date."""
+    """Only in Service.certificates: the ID of the secret that the service's routes named for the host. If the routes now
+    name a different secret, this status is out of date.
+    """
     failures: _builtins.int
-    """The orders that have failed in a row."""
+    """The number of consecutive failed orders."""
     delay: _builtins.str
-    """What holds up the running order, if it takes long."""
+    """What is delaying the current order, if it takes long."""
     def __init__(
         self,
         *,
@@ -3191,7 +3302,9 @@ Global___CertificateStatus: _TypeAlias = CertificateStatus  # noqa: Y015
 
 @_typing.final
 class HostCertificate(_message.Message):
-    """The certificate of a host. No call but Backup returns it. Nodes that serve routes get `id` and `pem`."""
+    """The certificate and key for a routed host name. Only Control.Backup returns this object. Ingress nodes get only its
+    `id` and `pem`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3202,7 +3315,7 @@ class HostCertificate(_message.Message):
     SECRET_ID_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """The host."""
+    """The host name."""
     pem: _builtins.bytes
     """The chain, followed by the key."""
     secret_id: _builtins.str
@@ -3233,7 +3346,9 @@ Global___HostCertificate: _TypeAlias = HostCertificate  # noqa: Y015
 
 @_typing.final
 class AcmeRecord(_message.Message):
-    """The orders for a host. It outlives the host's routes while its certificate or its limits matter."""
+    """The state of the ACME orders for a host name. It outlives the host's routes for as long as its certificate or its
+    rate limits matter.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3255,23 +3370,25 @@ class AcmeRecord(_message.Message):
     """The last chain and key that were issued, and the directory that issued them."""
     directory: _builtins.str
     suggested_unix_ms: _builtins.int
-    """When the CA wants them renewed (RFC 9773) or 0, and when to ask it next."""
+    """When the CA suggests renewing the certificate (RFC 9773), or 0, and when to ask the CA for its suggestion again."""
     check_unix_ms: _builtins.int
     settings: _builtins.bytes
-    """A digest of the cluster's ACME settings. Other settings end the back-off."""
+    """A digest of the cluster's ACME settings. A change of the settings resets the backoff."""
     failures: _builtins.int
-    """The orders that have failed in a row, and the reason of the last one."""
+    """The number of consecutive failed orders, and the reason why the last one failed."""
     error: _builtins.str
     retry_unix_ms: _builtins.int
-    """The end of the back-off, which a deploy cuts short, and the time before which nothing starts an order."""
+    """The end of the backoff, which a deploy cuts short, and the time before which not even a deploy starts an order."""
     earliest_order_unix_ms: _builtins.int
     terms_url: _builtins.str
     terms_unix_ms: _builtins.int
     delay: _builtins.str
-    """See CertificateStatus."""
+    """What is delaying the current order, if it takes long."""
     @_builtins.property
     def failed_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The recent failed validations, and the recent orders without a result, which may have caused one each."""
+        """The times of the recent failed validations, and of the recent orders without a result, each of which may have
+        caused a failed validation.
+        """
 
     @_builtins.property
     def unfinished_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -3303,14 +3420,14 @@ Global___AcmeRecord: _TypeAlias = AcmeRecord  # noqa: Y015
 
 @_typing.final
 class NewOrder(_message.Message):
-    """An order that is not a renewal."""
+    """An ACME order that is not a renewal. It is recorded to enforce the rate limit on new orders."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     OWNER_FIELD_NUMBER: _builtins.int
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
-    """The first word of the name of the stack or service."""
+    """Whose limit the order counts against: the first word of the name of the stack or service."""
     started_unix_ms: _builtins.int
     def __init__(
         self,
@@ -3328,7 +3445,9 @@ Global___NewOrder: _TypeAlias = NewOrder  # noqa: Y015
 
 @_typing.final
 class IssuerKeys(_message.Message):
-    """The keys with which the leader obtains certificates. Exists once. No call but Backup returns it."""
+    """The keys with which the leader obtains certificates for routes. The store has one such object, and only
+    Control.Backup returns it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3367,24 +3486,24 @@ class IssuerKeys(_message.Message):
     acme_account_key_pem: _builtins.bytes
     local_ca_key_pem: _builtins.bytes
     accepted_directory: _builtins.str
-    """The directory whose terms were accepted last."""
+    """The ACME directory whose terms of service were accepted last."""
     dns_revision: _builtins.int
-    """Counts the changes of the zones."""
+    """A counter that increases with each change of the zones."""
     acme_eab_key: _builtins.str
     """The HMAC key of the external account, in Base64url."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def new_orders(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewOrder]:
-        """Oldest first, as far as they count against the limit."""
+        """The recent new orders that still count against the rate limit, oldest first."""
 
     @_builtins.property
     def dns_zones(self) -> _containers.MessageMap[_builtins.str, Global___DnsZone]:
-        """By name. The hosts in them are validated with DNS-01."""
+        """The DNS zones, by name. Host names in these zones are validated with DNS-01."""
 
     @_builtins.property
     def challenge_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChallengeRecord]:
-        """Oldest first."""
+        """The TXT records of DNS-01 challenges that still have to be deleted, oldest first."""
 
     def __init__(
         self,
@@ -3441,11 +3560,13 @@ class DnsZone(_message.Message):
     updated_at_unix_ms: _builtins.int
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """All of them count as credentials."""
+        """The provider's options. All of them are treated as credentials."""
 
     @_builtins.property
     def resolvers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The IP addresses of resolvers that see the zone as the CA does. Empty for those of the leader's host."""
+        """The IP addresses of resolvers that see the zone as the CA does. If empty, the resolvers of the leader's host are
+        used.
+        """
 
     def __init__(
         self,
@@ -3495,7 +3616,9 @@ Global___ChallengeRecord: _TypeAlias = ChallengeRecord  # noqa: Y015
 
 @_typing.final
 class Login(_message.Message):
-    """Stored credentials for one registry. No spec can refer to this kind, and no call of a user but Backup returns it."""
+    """Stored credentials for one registry. No spec can refer to this kind of object, and the only call that returns it to a
+    user is Control.Backup.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3505,7 +3628,7 @@ class Login(_message.Message):
     REGISTRY_FIELD_NUMBER: _builtins.int
     CREDENTIALS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """"OWNER_ID/REGISTRY" """
+    """The ID has the form "OWNER_ID/REGISTRY"."""
     owner_id: _builtins.str
     """The ID of a stack or of a service without a stack, or "cluster"."""
     registry: _builtins.str
@@ -3632,15 +3755,15 @@ class StoreChange(_message.Message):
     INHERITS_PREVIOUS_SPEC_FIELD_NUMBER: _builtins.int
     action: Global___ChangeAction.ValueType
     kind: _types_pb2.ObjectKind.ValueType
-    """delete"""
+    """only for a delete"""
     id: _builtins.str
-    """delete"""
+    """only for a delete"""
     service_version: _builtins.int
     inherits_previous_spec: _builtins.bool
-    """The task takes its spec from the previous revision of that service."""
+    """Whether the task's spec is copied from the service's previous revision."""
     @_builtins.property
     def object(self) -> Global___Object:
-        """create; update: the ID, the version that it is based on and the fields that change"""
+        """For a create, the whole object. For an update, the ID, the version that it is based on and the changed fields."""
 
     @_builtins.property
     def cleared_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -3648,7 +3771,9 @@ class StoreChange(_message.Message):
 
     @_builtins.property
     def inherited_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """A task takes the fields with these numbers from its service, which must have this version."""
+        """For a task: the numbers of the fields that are left out, and copied from its service instead. The service must be
+        at `service_version`.
+        """
 
     def __init__(
         self,
@@ -3711,7 +3836,9 @@ class StoreChanges(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreChange]: ...
     @_builtins.property
     def task_outputs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The last output of the tasks that fail, by ID. It goes into their events, not into the state."""
+        """The last output of each task that fails in this transaction, by task ID. It is stored in the tasks' events, not in
+        the state.
+        """
 
     def __init__(
         self,
@@ -3744,9 +3871,11 @@ class StoreSnapshotHeader(_message.Message):
     applied_index: _builtins.int
     object_count: _builtins.int
     task_record_count: _builtins.int
-    """The tasks that follow those objects, each as a StoreChange without what it inherits."""
+    """The number of tasks that follow the other objects. Each is a StoreChange without the fields that it inherits from
+    its service.
+    """
     retired: _builtins.bool
-    """The state has moved to another datastore, and this log accepts no more writes."""
+    """Whether the state has been migrated to another datastore, so that this log accepts no more writes."""
     @_builtins.property
     def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The fragments received so far for a transaction that spans several log entries."""

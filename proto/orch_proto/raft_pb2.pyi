@@ -63,7 +63,7 @@ Global___RaftMessageType: _TypeAlias = RaftMessageType  # noqa: Y015
 
 @_typing.final
 class MigrationStep(_message.Message):
-    """Without a step, the manager only reports its status."""
+    """Asks a manager to carry out one step of a migration. If no step is set, the manager only reports its status."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -72,18 +72,18 @@ class MigrationStep(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     FINISH_FIELD_NUMBER: _builtins.int
     finish: _builtins.bool
-    """Act on the outcome, and confirm that the datastore has a leader."""
+    """Act on the migration's outcome, and confirm that the datastore has a leader."""
     @_builtins.property
     def check(self) -> Global___MigrationTarget:
-        """Catch up, and check that this datastore answers."""
+        """Catch up with the log, and check that the target datastore answers."""
 
     @_builtins.property
     def configure(self) -> Global___MigrationTarget:
-        """Use these settings for the state that is in use."""
+        """Switch to these connection settings, without moving the state."""
 
     @_builtins.property
     def stage(self) -> Global___MigrationPlan:
-        """Write the next state directory."""
+        """Write the state directory that the manager will use after the migration."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ Global___MigrationStep: _TypeAlias = MigrationStep  # noqa: Y015
 
 @_typing.final
 class MigrationTarget(_message.Message):
-    """As in `MigrateRequest`."""
+    """The datastore to migrate to. The fields have the same meaning as in `MigrateRequest`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -138,7 +138,7 @@ class MigrationPlan(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The last entry of the old log, and the term at which the new one starts."""
+    """The index of the old log's last entry, and the term at which the new log starts."""
     term: _builtins.int
     @_builtins.property
     def membership(self) -> Global___RaftMembership:
@@ -148,7 +148,7 @@ class MigrationPlan(_message.Message):
     def target(self) -> Global___MigrationTarget: ...
     @_builtins.property
     def access(self) -> _datastore_pb2.DatastoreAccess:
-        """The new state in etcd. Unset for the embedded datastore."""
+        """How to access the new state in etcd. Unset for the embedded datastore."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ Global___MigrationPlan: _TypeAlias = MigrationPlan  # noqa: Y015
 
 @_typing.final
 class StagedMigration(_message.Message):
-    """What a manager stores beside its next state directory. It contains no keys."""
+    """The record of a migration in progress, which a manager stores beside its staged state directory. It contains no keys."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -185,7 +185,9 @@ class StagedMigration(_message.Message):
     def membership(self) -> Global___RaftMembership: ...
     @_builtins.property
     def old_access(self) -> _datastore_pb2.DatastoreAccess:
-        """One of these is erased, depending on the outcome. Each is unset for the embedded datastore."""
+        """The old and the new state in etcd, one of which is erased, depending on the outcome. Each is unset for the embedded
+        datastore.
+        """
 
     @_builtins.property
     def new_access(self) -> _datastore_pb2.DatastoreAccess: ...
@@ -218,12 +220,12 @@ class MigrationStatus(_message.Message):
     state_id: _builtins.str
     """After `check`: the ID of the state at the target's prefix, if there is one."""
     changed: _builtins.bool
-    """After `configure`: the settings were different."""
+    """After `configure`: whether the settings have changed."""
     wrote: _builtins.bool
-    """After `finish`: this manager leads, and has committed an entry."""
+    """After `finish`: whether this manager is the leader and has committed an entry."""
     @_builtins.property
     def member_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The member IDs of this manager and of those that it knows."""
+        """The member IDs of this manager and of the other managers that it knows."""
 
     @_builtins.property
     def removed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -403,7 +405,7 @@ class RaftMessage(_message.Message):
     entries: _builtins.bytes
     """Entries in the log's record format (orch_raft/log/records.py), so that they are encoded once for all receivers."""
     load: _builtins.int
-    """In a heartbeat response: how the sender copes (`Load` in orch_raft/watchdog.py)."""
+    """In a heartbeat response: how overloaded the sender is (`Load` in orch_raft/watchdog.py)."""
     @_builtins.property
     def snapshot(self) -> Global___RaftSnapshotMeta: ...
     def __init__(
@@ -441,7 +443,7 @@ class RaftMessageBatch(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     SENDER_ADDRESS_FIELD_NUMBER: _builtins.int
     sender_address: _builtins.str
-    """Set in the first batch of a stream, because a joining member knows no addresses yet."""
+    """The sender's address. It is set in the first batch of a stream, because a joining member knows no addresses yet."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]: ...
     def __init__(
@@ -460,7 +462,7 @@ Global___RaftMessageBatch: _TypeAlias = RaftMessageBatch  # noqa: Y015
 
 @_typing.final
 class RaftStreamAck(_message.Message):
-    """Never sent."""
+    """A placeholder for the response type of `Raft.Stream`. It is never sent."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -527,7 +529,9 @@ Global___RaftSnapshotAck: _TypeAlias = RaftSnapshotAck  # noqa: Y015
 
 @_typing.final
 class RaftJoinRequest(_message.Message):
-    """The joining manager must already be listening: the leader connects to it before admitting it."""
+    """Asks the leader to add a manager to the Raft group. The joining manager must already be listening, because the leader
+    connects to it before admitting it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -539,8 +543,8 @@ class RaftJoinRequest(_message.Message):
     address: _builtins.str
     """`HOST:PORT`. The leader replaces a host of 0.0.0.0 or :: with the request's source address."""
     raft_id: _builtins.int
-    """The joining manager stores this ID before sending the request, so retries are safe. A node that lost its state
-    sends a new ID, and its old member is removed.
+    """The new member's ID. The joining manager stores it before sending the request, so retries are safe. A node that
+    lost its state sends a new ID, and its old member is removed.
     """
     version: _builtins.str
     """The node's version of orch."""
@@ -631,14 +635,16 @@ Global___GetDatastoreRequest: _TypeAlias = GetDatastoreRequest  # noqa: Y015
 
 @_typing.final
 class GetDatastoreResponse(_message.Message):
-    """Empty for the embedded datastore."""
+    """What a manager needs to use the cluster's etcd. Empty for the embedded datastore."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ACCESS_FIELD_NUMBER: _builtins.int
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     unlock_key: _builtins.bytes
-    """Set if the cluster is locked, so that the encryption key never reaches a disk in clear text."""
+    """The unlock key, if autolock is on. The manager needs it so that the encryption key never reaches its disk in clear
+    text.
+    """
     @_builtins.property
     def access(self) -> _datastore_pb2.DatastoreAccess: ...
     def __init__(

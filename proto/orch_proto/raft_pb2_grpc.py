@@ -65,8 +65,8 @@ class RaftServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Stream(self, request_iterator, context):
-        """One stream per peer and direction. Messages may be lost, but are never reordered, and get no response on the
-        stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+        """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
+        get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -86,7 +86,7 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Probe(self, request, context):
-        """Fails with NOT_FOUND unless the manager that answers has this member ID.
+        """Checks a manager's member ID. Fails with NOT_FOUND unless the manager that answers has the requested ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -275,7 +275,7 @@ class Raft:
 
 
 class MigrationStub:
-    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md.
+    """The service through which each manager takes part in `Control.Migrate`. See docs/decisions/0060-migration.md.
     """
 
     def __init__(self, channel):
@@ -292,7 +292,7 @@ class MigrationStub:
 
 
 class MigrationServicer:
-    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md.
+    """The service through which each manager takes part in `Control.Migrate`. See docs/decisions/0060-migration.md.
     """
 
     def Step(self, request, context):
@@ -318,7 +318,7 @@ def add_MigrationServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Migration:
-    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md.
+    """The service through which each manager takes part in `Control.Migrate`. See docs/decisions/0060-migration.md.
     """
 
     @staticmethod

@@ -32,14 +32,14 @@ class RaftStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RaftAsyncStub: ...
     Stream: _grpc.StreamStreamMultiCallable[_raft_pb2.RaftMessageBatch, _raft_pb2.RaftStreamAck]
-    """One stream per peer and direction. Messages may be lost, but are never reordered, and get no response on the
-    stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+    """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
+    get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
     """
     Snapshot: _grpc.StreamUnaryMultiCallable[_raft_pb2.RaftSnapshotChunk, _raft_pb2.RaftSnapshotAck]
     """Transfers a snapshot in chunks of at most 1 MiB."""
     Join: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftJoinRequest, _raft_pb2.RaftJoinResponse]
     Probe: _grpc.UnaryUnaryMultiCallable[_raft_pb2.RaftProbeRequest, _raft_pb2.RaftProbeResponse]
-    """Fails with NOT_FOUND unless the manager that answers has this member ID."""
+    """Checks a manager's member ID. Fails with NOT_FOUND unless the manager that answers has the requested ID."""
     GetDatastore: _grpc.UnaryUnaryMultiCallable[_raft_pb2.GetDatastoreRequest, _raft_pb2.GetDatastoreResponse]
     """Tells a manager where the state is kept, and how to read it."""
 
@@ -47,14 +47,14 @@ class RaftStub:
 class RaftAsyncStub(RaftStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Stream: _aio.StreamStreamMultiCallable[_raft_pb2.RaftMessageBatch, _raft_pb2.RaftStreamAck]  # type: ignore[assignment]
-    """One stream per peer and direction. Messages may be lost, but are never reordered, and get no response on the
-    stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+    """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
+    get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
     """
     Snapshot: _aio.StreamUnaryMultiCallable[_raft_pb2.RaftSnapshotChunk, _raft_pb2.RaftSnapshotAck]  # type: ignore[assignment]
     """Transfers a snapshot in chunks of at most 1 MiB."""
     Join: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftJoinRequest, _raft_pb2.RaftJoinResponse]  # type: ignore[assignment]
     Probe: _aio.UnaryUnaryMultiCallable[_raft_pb2.RaftProbeRequest, _raft_pb2.RaftProbeResponse]  # type: ignore[assignment]
-    """Fails with NOT_FOUND unless the manager that answers has this member ID."""
+    """Checks a manager's member ID. Fails with NOT_FOUND unless the manager that answers has the requested ID."""
     GetDatastore: _aio.UnaryUnaryMultiCallable[_raft_pb2.GetDatastoreRequest, _raft_pb2.GetDatastoreResponse]  # type: ignore[assignment]
     """Tells a manager where the state is kept, and how to read it."""
 
@@ -65,8 +65,8 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_raft_pb2.RaftMessageBatch],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_raft_pb2.RaftStreamAck], _abc.AsyncIterator[_raft_pb2.RaftStreamAck]]:
-        """One stream per peer and direction. Messages may be lost, but are never reordered, and get no response on the
-        stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
+        """Carries Raft messages, with one stream per peer and direction. Messages may be lost, but are never reordered, and
+        get no response on the stream. The stream fails with NOT_FOUND if the sender was removed from the cluster.
         """
 
     @_abc_1.abstractmethod
@@ -90,7 +90,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _raft_pb2.RaftProbeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_raft_pb2.RaftProbeResponse, _abc.Awaitable[_raft_pb2.RaftProbeResponse]]:
-        """Fails with NOT_FOUND unless the manager that answers has this member ID."""
+        """Checks a manager's member ID. Fails with NOT_FOUND unless the manager that answers has the requested ID."""
 
     @_abc_1.abstractmethod
     def GetDatastore(
@@ -103,7 +103,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
 def add_RaftServicer_to_server(servicer: RaftServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class MigrationStub:
-    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md."""
+    """The service through which each manager takes part in `Control.Migrate`. See docs/decisions/0060-migration.md."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -113,13 +113,13 @@ class MigrationStub:
 
 @_typing.type_check_only
 class MigrationAsyncStub(MigrationStub):
-    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md."""
+    """The service through which each manager takes part in `Control.Migrate`. See docs/decisions/0060-migration.md."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Step: _aio.UnaryUnaryMultiCallable[_raft_pb2.MigrationStep, _raft_pb2.MigrationStatus]  # type: ignore[assignment]
 
 class MigrationServicer(metaclass=_abc_1.ABCMeta):
-    """The part of each manager in `Control.Migrate`. See docs/decisions/0060-migration.md."""
+    """The service through which each manager takes part in `Control.Migrate`. See docs/decisions/0060-migration.md."""
 
     @_abc_1.abstractmethod
     def Step(

@@ -129,7 +129,7 @@ class OrchestrationConfig(_message.Message):
 
     TASK_HISTORY_LIMIT_FIELD_NUMBER: _builtins.int
     task_history_limit: _builtins.int
-    """Old tasks kept per slot; negative: all."""
+    """The number of old tasks that are kept per slot. A negative number keeps all."""
     def __init__(
         self,
         *,
@@ -175,7 +175,7 @@ Global___NetworkDefaults: _TypeAlias = NetworkDefaults  # noqa: Y015
 
 @_typing.final
 class Team(_message.Message):
-    """What the services of a team may use, whoever deploys them: its permissions and quota. See docs/guides/teams.md."""
+    """A team's permissions and quota, which limit its services whoever deploys them. See docs/guides/teams.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -196,20 +196,22 @@ class Team(_message.Message):
     """The quota. An absent limit means unlimited."""
     memory_bytes: _builtins.int
     former_prefix: _builtins.str
-    """Another spelling of the name, such as "shop-", which certificates and sockets that are older than teams state."""
+    """An older spelling of the team's name, such as "shop-". Certificates and sockets from before teams existed state
+    this prefix instead of the name.
+    """
     name_reused_at_unix_ms: _builtins.int
-    """When it took the name of a removed team, or 0 if it is the first with its name."""
+    """When the team was created with the name of a removed team, or 0 if it is the first team with its name."""
     @_builtins.property
     def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Such as "gpus". A directory is "bind:/PATH" or "bind-ro:/PATH"."""
+        """The privileges that the team may use, such as "gpus". A host directory is "bind:/PATH" or "bind-ro:/PATH"."""
 
     @_builtins.property
     def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Each is a host, or "*.example.com" for all names below example.com."""
+        """The host names that the team may route. Each is a host, or "*.example.com" for all names below example.com."""
 
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortRange]:
-        """If empty, the team may publish the unprivileged ports that no other team lists."""
+        """The ports that the team may publish. If empty, it may publish the unprivileged ports that no other team lists."""
 
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -223,13 +225,14 @@ class Team(_message.Message):
     def reserved_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The manager sets the following fields, and ignores them in a request.
 
-        Names that look like the team's, but stay with the administrators. One that ends with "*" stands for all names
-        that start with the rest.
+        Names that look like the team's, but belong to the administrators. An entry that ends with "*" is a prefix.
         """
 
     @_builtins.property
     def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The same for the repositories of images."""
+        """Image repositories that look like the team's, but belong to the administrators. The syntax is that of
+        `reserved_names`.
+        """
 
     def __init__(
         self,
@@ -292,7 +295,9 @@ class TrustedNetwork(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.str
-    """The managers set it in each new entry. A later network with the same name is not trusted."""
+    """The network's ID, which the managers fill in for each new entry. So a later network with the same name is not
+    trusted.
+    """
     def __init__(
         self,
         *,
@@ -325,14 +330,16 @@ class IngressConfig(_message.Message):
     acme_directory: _builtins.str
     """The ACME directory's URL, or "off". Empty for the default."""
     acme_ca_pem: _builtins.bytes
-    """The roots that the directory's own certificate is checked against. Empty for those of the host."""
+    """The root certificates against which the ACME server's own certificate is verified. If empty, the host's roots are
+    used.
+    """
     acme_email: _builtins.str
     access_log: _builtins.bool
     proxy_protocol: _builtins.bool
-    """Connections from `proxy_protocol_sources` begin with a PROXY header."""
+    """Whether connections from `proxy_protocol_sources` begin with a PROXY protocol header."""
     @_builtins.property
     def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Clients in these ranges, in CIDR notation, may say whom they forward for."""
+        """The address ranges, in CIDR notation, of the proxies that are trusted to state the real client's address."""
 
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -340,7 +347,7 @@ class IngressConfig(_message.Message):
 
     @_builtins.property
     def proxy_protocol_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ranges within `trusted_proxies`. Empty for all of those."""
+        """The ranges within `trusted_proxies` that use the PROXY protocol. Empty means all trusted proxies."""
 
     @_builtins.property
     def trusted_networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TrustedNetwork]:
@@ -568,7 +575,9 @@ class ContainerSpec(_message.Message):
     """A signal name or number. Defaults to the image's stop signal, or SIGTERM."""
     stop_grace_ms: _builtins.int
     stop_delay_ms: _builtins.int
-    """Time between leaving the load balancer and the stop signal. If set, it is never cut short."""
+    """The time between a task's removal from the load balancer and its stop signal. If it is set, the wait is never cut
+    short.
+    """
     oom_score_adj: _builtins.int
     shm_size_bytes: _builtins.int
     """Size of /dev/shm; absent: the default."""
@@ -580,7 +589,7 @@ class ContainerSpec(_message.Message):
     Safe: `task_access` limits what the socket may do.
     """
     docker_api_team: _builtins.str
-    """Makes that socket act as this team. The socket of a team's own task always does.
+    """The team as which the mounted Docker socket acts. In a team's own task, the socket always acts as that team.
     Safe: `task_access` limits what the socket may do.
     """
     @_builtins.property
@@ -603,13 +612,15 @@ class ContainerSpec(_message.Message):
     def healthcheck(self) -> _types_pb2.HealthConfig: ...
     @_builtins.property
     def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]:
-        """With secrets, configs, devices and the runtime's own mounts, these stay below its limit of 1,024."""
+        """The limits of these lists keep a container below the runtime's limit of 1,024 mounts, counting secrets, configs,
+        devices and the runtime's own mounts.
+        """
 
     @_builtins.property
     def secrets(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.SecretReference]: ...
     @_builtins.property
     def secret_env(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.SecretVariable]:
-        """Sorted by variable."""
+        """The secrets that are passed as environment variables, sorted by variable."""
 
     @_builtins.property
     def configs(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ConfigReference]: ...
@@ -735,7 +746,9 @@ class TaskSpec(_message.Message):
     force_update: _builtins.int
     """Increment to replace all tasks."""
     pod_revision: _builtins.int
-    """In a pod, the templates with the same number run together. The manager sets it, and ignores a client's value."""
+    """In a pod, the members' task specs with the same number run together. The manager sets it, and ignores a client's
+    value.
+    """
     disconnect_grace_ms: _builtins.int
     """How long a node may be disconnected before its tasks are replaced. 0 replaces them as soon as it is DOWN."""
     @_builtins.property
@@ -750,12 +763,12 @@ class TaskSpec(_message.Message):
     def log_driver(self) -> _types_pb2.LogDriver: ...
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachmentConfig]:
-        """The limit is as many as the network process connects a task to."""
+        """The task's networks. The limit is the most that the network process can connect one task to."""
 
     @_builtins.property
     def image_platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
-        """The platforms that the pinned image offers. Empty if they are unknown. One without an architecture runs anywhere.
-        The manager sets them, and ignores a client's value.
+        """The platforms that the pinned image offers, or empty if they are unknown. A platform without an architecture runs
+        anywhere. The manager sets them, and ignores a client's value.
         """
 
     @_builtins.property
@@ -833,25 +846,27 @@ class StandaloneConfig(_message.Message):
     stdin_once: _builtins.bool
     """Close the container's input when the input of an attached client ends."""
     stop_grace_ms: _builtins.int
-    """These replace the container's own settings for the stop that is in progress."""
+    """The grace period and signal of the stop that is in progress. They override the container's own settings."""
     stop_signal: _builtins.int
     rows: _builtins.int
     """The initial size of the terminal for a client that attaches before the start, or 0."""
     columns: _builtins.int
     always: _builtins.bool
-    """The restart policy was given as "always", not as "unless-stopped"."""
+    """Whether the restart policy was given as "always", and not as "unless-stopped"."""
     stays_stopped: _builtins.bool
-    """The user has sent the stop signal, so the restart policy does not apply until the next start."""
+    """Whether the user has sent the stop signal. If so, the restart policy does not apply until the next start."""
     is_restart: _builtins.bool
-    """The user asked for this run with a restart, not with a start. It only causes an event."""
+    """Whether the user asked for this run with a restart, and not with a start. Its only effect is an event."""
     like_service_id: _builtins.str
-    """The service that the container was modelled on. If its creator may run commands in that service's tasks, the
-    container may have the service's networks, pinned images and volume passwords.
+    """The service from which the container's settings were copied. If the container's creator may run commands in that
+    service's tasks, the container may use the service's networks, pinned images and volume passwords.
     """
     publish_all: _builtins.bool
-    """The client that creates the container also publishes each exposed port on a dynamic one."""
+    """Whether to publish each exposed port on a dynamic port. The client that creates the container does the publishing."""
     attach_stdin: _builtins.bool
-    """The remaining fields have no effect. Docker's clients compare them with what they sent."""
+    """This field and those below have no effect. They are stored because Docker's clients compare them with what they
+    sent.
+    """
     attach_stdout: _builtins.bool
     attach_stderr: _builtins.bool
     @_builtins.property
@@ -864,8 +879,9 @@ class StandaloneConfig(_message.Message):
 
     @_builtins.property
     def spellings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """How the client wrote a mount (by target) or an option. Inspect uses a spelling only if it agrees with the spec.
-        It is empty for a mount in the long syntax that names no driver, and so gets that of its volume.
+        """How the client wrote each mount (by target) or option, so that inspect can show it in the same form. Inspect uses a
+        spelling only if it agrees with the spec. The value is empty for a mount in the long syntax that names no driver,
+        and so gets the driver of its volume.
         """
 
     def __init__(
@@ -940,7 +956,7 @@ class ReplicatedJobMode(_message.Message):
     MAX_CONCURRENT_FIELD_NUMBER: _builtins.int
     TOTAL_COMPLETIONS_FIELD_NUMBER: _builtins.int
     max_concurrent: _builtins.int
-    """0: as many as total_completions."""
+    """The most tasks that run at once. 0 means as many as total_completions."""
     total_completions: _builtins.int
     def __init__(
         self,
@@ -1004,7 +1020,9 @@ Global___ServiceMode: _TypeAlias = ServiceMode  # noqa: Y015
 
 @_typing.final
 class AutoscaleConfig(_message.Message):
-    """Lets the leader set `ReplicatedMode.replicas`, unless that is 0. Exactly one of the two targets is above 0."""
+    """The autoscaling settings. The leader adjusts `ReplicatedMode.replicas`, unless the replica count is 0. Exactly one of
+    the two targets, `cpu_share` and `requests_per_second`, is above 0.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1017,11 +1035,13 @@ class AutoscaleConfig(_message.Message):
     min_replicas: _builtins.int
     max_replicas: _builtins.int
     cpu_share: _builtins.float
-    """The target for each replica, from 0 to 1: a share of its CPU reservation, or else its limit, or else one core."""
+    """The target CPU usage of each replica, from 0 to 1. It is a share of the replica's CPU reservation, or else of its
+    limit, or else of one core.
+    """
     requests_per_second: _builtins.float
-    """The target for each replica, over all routes of the service."""
+    """The target request rate of each replica, summed over all routes of the service."""
     tolerance: _builtins.float
-    """The share by which the usage may differ from the target without a change."""
+    """The fraction by which the usage may differ from the target before the replica count changes."""
     scale_down_delay_ms: _builtins.int
     """How long fewer replicas must have been enough before some are stopped."""
     def __init__(
@@ -1062,10 +1082,10 @@ class ScheduleConfig(_message.Message):
     cron: _builtins.str
     """A five-field cron expression, or a shorthand such as "@daily"."""
     time_zone: _builtins.str
-    """An IANA name. Empty: UTC."""
+    """An IANA time zone name. Empty means UTC."""
     overlap: _types_pb2.Overlap.ValueType
     timeout_ms: _builtins.int
-    """A run is stopped after this long. 0: never."""
+    """How long a run may take before it is stopped. 0 means no timeout."""
     def __init__(
         self,
         *,
@@ -1084,7 +1104,7 @@ Global___ScheduleConfig: _TypeAlias = ScheduleConfig  # noqa: Y015
 
 @_typing.final
 class CanaryConfig(_message.Message):
-    """Makes an update stop after its first tasks, until it is promoted or rolled back."""
+    """Makes an update pause after its first tasks, the canaries, until it is promoted or rolled back."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1093,7 +1113,9 @@ class CanaryConfig(_message.Message):
     PROMOTE_AFTER_MS_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     traffic: _builtins.float
-    """Their share of the requests to the service's routes, from 0 to 1. If absent, every task gets the same share."""
+    """The canaries' share of the requests to the service's routes, from 0 to 1. If absent, every task gets the same
+    share.
+    """
     promote_after_ms: _builtins.int
     """Canaries that have done well for this long are promoted. With 0, only a user promotes them."""
     def __init__(
@@ -1132,7 +1154,9 @@ class ServiceSpec(_message.Message):
     standalone_state: _types_pb2.TaskState.ValueType
     """Standalone containers only: READY (created), RUNNING (started) or SHUTDOWN (stopped)."""
     idle_after_ms: _builtins.int
-    """Stop all tasks after this long without a request to a route, until the next one. 0: never."""
+    """Scale to zero after this long without a request to a route. The next request starts the tasks again. 0 disables
+    this.
+    """
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -1352,7 +1376,7 @@ class VolumeSpec(_message.Message):
     """The node that has the data. If empty, each node creates its own volume on first use."""
     snapshots: Global___SnapshotMethod.ValueType
     standby_ms: _builtins.int
-    """How often another node gets a snapshot. 0: never. It implies btrfs."""
+    """How often a snapshot is sent to the volume's standby on another node, or 0 for no standby. A standby implies btrfs."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -1389,7 +1413,7 @@ class FailoverPolicy(_message.Message):
 
     MAX_LOSS_MS_FIELD_NUMBER: _builtins.int
     max_loss_ms: _builtins.int
-    """The longest time whose writes may be missing afterwards."""
+    """The longest period of writes that an automatic failover may lose (the RPO)."""
     def __init__(
         self,
         *,
@@ -1445,7 +1469,9 @@ class StackSpec(_message.Message):
     def external_configs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def kept_secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of those `secrets` and `configs` that have no data, and keep the content that the stack has stored."""
+        """The names of the entries in `secrets` and `configs` that are sent without data, and that keep the content which the
+        stack has already stored.
+        """
 
     @_builtins.property
     def kept_configs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

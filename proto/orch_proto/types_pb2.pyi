@@ -45,7 +45,7 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_VOLUME_COPY: _ObjectKind.ValueType  # 200
     """Only in the store. The API does not serve this kind."""
     OBJECT_KIND_NOTIFICATIONS: _ObjectKind.ValueType  # 360
-    """Only in the store, too."""
+    """The following kinds are also only in the store."""
     OBJECT_KIND_HOST_CERTIFICATE: _ObjectKind.ValueType  # 410
     OBJECT_KIND_ISSUER_KEYS: _ObjectKind.ValueType  # 411
     OBJECT_KIND_LOGIN: _ObjectKind.ValueType  # 412
@@ -70,7 +70,7 @@ OBJECT_KIND_VOLUME: ObjectKind.ValueType  # 9
 OBJECT_KIND_VOLUME_COPY: ObjectKind.ValueType  # 200
 """Only in the store. The API does not serve this kind."""
 OBJECT_KIND_NOTIFICATIONS: ObjectKind.ValueType  # 360
-"""Only in the store, too."""
+"""The following kinds are also only in the store."""
 OBJECT_KIND_HOST_CERTIFICATE: ObjectKind.ValueType  # 410
 OBJECT_KIND_ISSUER_KEYS: ObjectKind.ValueType  # 411
 OBJECT_KIND_LOGIN: ObjectKind.ValueType  # 412
@@ -89,33 +89,33 @@ class _VolumeCopyStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Volum
     DESCRIPTOR: _descriptor.EnumDescriptor
     VOLUME_COPY_STATE_UNSPECIFIED: _VolumeCopyState.ValueType  # 0
     VOLUME_COPY_STATE_CURRENT: _VolumeCopyState.ValueType  # 1
-    """It has the volume's data, or that of some replicas."""
+    """The copy has the volume's data, or the data of some of its replicas."""
     VOLUME_COPY_STATE_UNUSED: _VolumeCopyState.ValueType  # 2
-    """It was created without a choice of node, and no task has mounted it."""
+    """The copy was created without an explicit choice of node, and no task has mounted it."""
     VOLUME_COPY_STATE_STALE: _VolumeCopyState.ValueType  # 3
-    """Another copy has received all its data. No task mounts it."""
+    """Another copy has received all of this copy's data. No task mounts this copy."""
     VOLUME_COPY_STATE_ORPHANED: _VolumeCopyState.ValueType  # 4
-    """A forced drain has let the volume's tasks start elsewhere without it."""
+    """A forced drain has let the volume's tasks start on another node without this copy."""
     VOLUME_COPY_STATE_DIVERGED: _VolumeCopyState.ValueType  # 5
-    """It was replaced while it may have had newer writes. No task mounts it."""
+    """The copy was replaced although it may have had newer writes. No task mounts it."""
     VOLUME_COPY_STATE_LOST: _VolumeCopyState.ValueType  # 6
-    """Its node was removed. The tasks that mount it wait until the volume is restored or removed."""
+    """The copy's node was removed. The tasks that mount the volume wait until it is restored or removed."""
 
 class VolumeCopyState(_VolumeCopyState, metaclass=_VolumeCopyStateEnumTypeWrapper): ...
 
 VOLUME_COPY_STATE_UNSPECIFIED: VolumeCopyState.ValueType  # 0
 VOLUME_COPY_STATE_CURRENT: VolumeCopyState.ValueType  # 1
-"""It has the volume's data, or that of some replicas."""
+"""The copy has the volume's data, or the data of some of its replicas."""
 VOLUME_COPY_STATE_UNUSED: VolumeCopyState.ValueType  # 2
-"""It was created without a choice of node, and no task has mounted it."""
+"""The copy was created without an explicit choice of node, and no task has mounted it."""
 VOLUME_COPY_STATE_STALE: VolumeCopyState.ValueType  # 3
-"""Another copy has received all its data. No task mounts it."""
+"""Another copy has received all of this copy's data. No task mounts this copy."""
 VOLUME_COPY_STATE_ORPHANED: VolumeCopyState.ValueType  # 4
-"""A forced drain has let the volume's tasks start elsewhere without it."""
+"""A forced drain has let the volume's tasks start on another node without this copy."""
 VOLUME_COPY_STATE_DIVERGED: VolumeCopyState.ValueType  # 5
-"""It was replaced while it may have had newer writes. No task mounts it."""
+"""The copy was replaced although it may have had newer writes. No task mounts it."""
 VOLUME_COPY_STATE_LOST: VolumeCopyState.ValueType  # 6
-"""Its node was removed. The tasks that mount it wait until the volume is restored or removed."""
+"""The copy's node was removed. The tasks that mount the volume wait until it is restored or removed."""
 Global___VolumeCopyState: _TypeAlias = VolumeCopyState  # noqa: Y015
 
 class _TaskState:
@@ -133,7 +133,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_ACCEPTED: _TaskState.ValueType  # 256
     """received by the agent"""
     TASK_STATE_PREPARING: _TaskState.ValueType  # 320
-    """image, volumes, networks"""
+    """setting up the image, volumes and networks"""
     TASK_STATE_READY: _TaskState.ValueType  # 384
     """prepared; waiting for desired state RUNNING"""
     TASK_STATE_STARTING: _TaskState.ValueType  # 448
@@ -156,7 +156,8 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
     """---- tasks -----------------------------------------------------------------------------------------
 
-    The same states and numbers as in Swarm. The observed state only increases. The gaps leave room for new states.
+    The state of a task, with the same names and numbers as in Swarm. The observed state only increases. The gaps between
+    the numbers leave room for new states.
     """
 
 TASK_STATE_NEW: TaskState.ValueType  # 0
@@ -168,7 +169,7 @@ TASK_STATE_ASSIGNED: TaskState.ValueType  # 192
 TASK_STATE_ACCEPTED: TaskState.ValueType  # 256
 """received by the agent"""
 TASK_STATE_PREPARING: TaskState.ValueType  # 320
-"""image, volumes, networks"""
+"""setting up the image, volumes and networks"""
 TASK_STATE_READY: TaskState.ValueType  # 384
 """prepared; waiting for desired state RUNNING"""
 TASK_STATE_STARTING: TaskState.ValueType  # 448
@@ -204,10 +205,10 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     FAILURE_REASON_MOUNT: _FailureReason.ValueType  # 6
     FAILURE_REASON_NETWORK: _FailureReason.ValueType  # 7
     FAILURE_REASON_START: _FailureReason.ValueType  # 8
-    """the runtime could not start the program"""
+    """the runtime could not start the process"""
     FAILURE_REASON_NODE_DOWN: _FailureReason.ValueType  # 9
     FAILURE_REASON_LOST: _FailureReason.ValueType  # 11
-    """the node does not know how it exited"""
+    """the node does not know how the process exited"""
     FAILURE_REASON_DEPENDENCY: _FailureReason.ValueType  # 12
     """a secret, config or volume is missing"""
     FAILURE_REASON_DISK_LIMIT: _FailureReason.ValueType  # 20
@@ -228,10 +229,10 @@ FAILURE_REASON_IMAGE: FailureReason.ValueType  # 5
 FAILURE_REASON_MOUNT: FailureReason.ValueType  # 6
 FAILURE_REASON_NETWORK: FailureReason.ValueType  # 7
 FAILURE_REASON_START: FailureReason.ValueType  # 8
-"""the runtime could not start the program"""
+"""the runtime could not start the process"""
 FAILURE_REASON_NODE_DOWN: FailureReason.ValueType  # 9
 FAILURE_REASON_LOST: FailureReason.ValueType  # 11
-"""the node does not know how it exited"""
+"""the node does not know how the process exited"""
 FAILURE_REASON_DEPENDENCY: FailureReason.ValueType  # 12
 """a secret, config or volume is missing"""
 FAILURE_REASON_DISK_LIMIT: FailureReason.ValueType  # 20
@@ -369,23 +370,23 @@ class _CanaryStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CanarySta
     DESCRIPTOR: _descriptor.EnumDescriptor
     CANARY_STAGE_NONE: _CanaryStage.ValueType  # 0
     CANARY_STAGE_STARTING: _CanaryStage.ValueType  # 1
-    """The update goes no further than its canaries, which do not run yet."""
+    """The update is starting its canaries, and goes no further than that."""
     CANARY_STAGE_WAITING: _CanaryStage.ValueType  # 2
     CANARY_STAGE_WITHDRAWN: _CanaryStage.ValueType  # 3
     """The service is returning to the revision before its canaries, which get no more requests."""
     CANARY_STAGE_FORCED: _CanaryStage.ValueType  # 4
-    """Failing canaries were promoted by force. Requests no longer fail this update."""
+    """Failing canaries were promoted by force, so failed requests no longer fail this update."""
 
 class CanaryStage(_CanaryStage, metaclass=_CanaryStageEnumTypeWrapper): ...
 
 CANARY_STAGE_NONE: CanaryStage.ValueType  # 0
 CANARY_STAGE_STARTING: CanaryStage.ValueType  # 1
-"""The update goes no further than its canaries, which do not run yet."""
+"""The update is starting its canaries, and goes no further than that."""
 CANARY_STAGE_WAITING: CanaryStage.ValueType  # 2
 CANARY_STAGE_WITHDRAWN: CanaryStage.ValueType  # 3
 """The service is returning to the revision before its canaries, which get no more requests."""
 CANARY_STAGE_FORCED: CanaryStage.ValueType  # 4
-"""Failing canaries were promoted by force. Requests no longer fail this update."""
+"""Failing canaries were promoted by force, so failed requests no longer fail this update."""
 Global___CanaryStage: _TypeAlias = CanaryStage  # noqa: Y015
 
 class _PortProtocol:
@@ -458,7 +459,7 @@ class _RouteProtocolEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RoutePr
     """HTTP/2 without TLS, as gRPC servers expect."""
 
 class RouteProtocol(_RouteProtocol, metaclass=_RouteProtocolEnumTypeWrapper):
-    """What the proxy speaks to the tasks."""
+    """The protocol that the proxy uses to connect to the tasks."""
 
 ROUTE_PROTOCOL_UNSPECIFIED: RouteProtocol.ValueType  # 0
 """HTTP/1.1."""
@@ -517,23 +518,27 @@ class _TaskFindingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskFindi
     TASK_FINDING_NOT_LISTENING: _TaskFinding.ValueType  # 2
     TASK_FINDING_ONLY_LOOPBACK: _TaskFinding.ValueType  # 3
     TASK_FINDING_ACCEPTS_LOCALLY: _TaskFinding.ValueType  # 4
-    """Its port accepts connections from inside. This is stored only if the proxy of another node cannot connect."""
+    """The task's port accepts connections from inside its network namespace. This is stored only if the proxy of another
+    node cannot connect.
+    """
     TASK_FINDING_NO_DNS: _TaskFinding.ValueType  # 5
     TASK_FINDING_THROTTLED: _TaskFinding.ValueType  # 6
-    """It spends most of its time waiting at its CPU limit."""
+    """The task spends most of its time throttled at its CPU limit."""
 
 class TaskFinding(_TaskFinding, metaclass=_TaskFindingEnumTypeWrapper):
-    """What the examination of a task has shown."""
+    """What a node has found when it examined a task whose requests fail."""
 
 TASK_FINDING_UNSPECIFIED: TaskFinding.ValueType  # 0
 TASK_FINDING_PAUSED: TaskFinding.ValueType  # 1
 TASK_FINDING_NOT_LISTENING: TaskFinding.ValueType  # 2
 TASK_FINDING_ONLY_LOOPBACK: TaskFinding.ValueType  # 3
 TASK_FINDING_ACCEPTS_LOCALLY: TaskFinding.ValueType  # 4
-"""Its port accepts connections from inside. This is stored only if the proxy of another node cannot connect."""
+"""The task's port accepts connections from inside its network namespace. This is stored only if the proxy of another
+node cannot connect.
+"""
 TASK_FINDING_NO_DNS: TaskFinding.ValueType  # 5
 TASK_FINDING_THROTTLED: TaskFinding.ValueType  # 6
-"""It spends most of its time waiting at its CPU limit."""
+"""The task spends most of its time throttled at its CPU limit."""
 Global___TaskFinding: _TypeAlias = TaskFinding  # noqa: Y015
 
 @_typing.final
@@ -768,11 +773,13 @@ class TaskStatus(_message.Message):
     """Why the task failed, if it did."""
     reason: Global___FailureReason.ValueType
     unschedulable: _builtins.bool
-    """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it,
-    and from a transfer of its volume until the next attempt. Unset until the scheduler has tried.
+    """True for a PENDING task that fits on no node. False while stopping tasks may still make room for it, and from a
+    transfer of its volume until the scheduler's next attempt. Unset until the scheduler has tried.
     """
     blocked_by_old_task: _builtins.bool
-    """Set for a NEW or PENDING task that lacks only what the slot's old task holds. `message` says what that is."""
+    """Whether this NEW or PENDING task waits only for something that the slot's old task is using. `message` says what
+    that is.
+    """
     notice: _builtins.str
     """The part of `message` that task lists show: why the task is waiting, or a warning about its container."""
     paused: _builtins.bool
@@ -780,9 +787,9 @@ class TaskStatus(_message.Message):
     oom_kills: _builtins.int
     """How many processes of a RUNNING task the kernel has killed at the memory limit since the agent started."""
     output: _builtins.str
-    """The last output of a FAILED task. Only in its node's report: the manager keeps it with the event."""
+    """The last output of a FAILED task. It is set only in the node's report: the manager stores it in the task's event."""
     image_id: _builtins.str
-    """The image of a standalone container, once it is prepared. Its tag may have moved since."""
+    """The ID of a standalone container's image, once the container is prepared. The image's tag may have moved since."""
     has_anonymous_volume: _builtins.bool
     """Whether the prepared task has an anonymous volume, which its image may have declared."""
     @_builtins.property
@@ -795,7 +802,9 @@ class TaskStatus(_message.Message):
     def limits(self) -> Global___LimitsStatus: ...
     @_builtins.property
     def subvolumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The volumes of the prepared task that are in its node's pool. A new copy's record gets its form from them."""
+        """The prepared task's volumes that are subvolumes in its node's btrfs pool. The leader sets is_subvolume in the
+        record of a new copy from this list.
+        """
 
     def __init__(
         self,
@@ -1013,7 +1022,7 @@ class Platform(_message.Message):
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     VARIANT_FIELD_NUMBER: _builtins.int
     os: _builtins.str
-    """Nodes shorten the values of an image's platform to these limits.
+    """The operating system. Nodes truncate the values of an image's platform to the limits of these fields.
     "linux"
     """
     architecture: _builtins.str
@@ -1047,7 +1056,7 @@ class RestartPolicy(_message.Message):
     condition: Global___RestartCondition.ValueType
     delay_ms: _builtins.int
     max_attempts: _builtins.int
-    """0: no limit."""
+    """The most restarts within the window. 0 means no limit."""
     window_ms: _builtins.int
     """The period over which attempts are counted. 0 means no limit."""
     max_delay_ms: _builtins.int
@@ -1154,12 +1163,14 @@ class UpdateStatus(_message.Message):
     completed_at_unix_ms: _builtins.int
     message: _builtins.str
     is_automatic_rollback: _builtins.bool
-    """The rollback was the failure action of an update, and no user asked for it."""
+    """Whether the rollback was triggered by an update's failure action, and not by a user."""
     canary: Global___CanaryStage.ValueType
     paused_by: _builtins.str
-    """The user who has paused it. Empty if a failure has."""
+    """The user who has paused the update. Empty if a failure has paused it."""
     unplaced_before: _builtins.int
-    """How many replicas lack a node through no fault of the update. It does not wait for that many."""
+    """How many replicas have no node for reasons that the update did not cause. The update can finish without that many
+    replicas.
+    """
     restores_release: _builtins.bool
     """The update is part of the rollback of a stack."""
     def __init__(
@@ -1216,7 +1227,7 @@ class Placement(_message.Message):
     PLATFORMS_FROM_IMAGE_FIELD_NUMBER: _builtins.int
     TEAM_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     max_replicas_per_node: _builtins.int
-    """0: no limit."""
+    """The most replicas of the service on one node. 0 means no limit."""
     image_architecture: _builtins.str
     """Read only by the schema migration from 0.2.0, which replaces it with TaskSpec.image_platforms."""
     ignore_volume_location: _builtins.bool
@@ -1231,7 +1242,7 @@ class Placement(_message.Message):
     def preferences(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacementPreference]: ...
     @_builtins.property
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Platform]:
-        """Empty: any."""
+        """The platforms that the tasks may run on. Empty means any."""
 
     @_builtins.property
     def team_constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1274,7 +1285,7 @@ class PortConfig(_message.Message):
     protocol: Global___PortProtocol.ValueType
     target_port: _builtins.int
     published_port: _builtins.int
-    """0: chosen by the allocator.
+    """The port on the nodes. With 0, the allocator chooses one.
     Safe: admission checks it against the team's ports.
     """
     mode: Global___PublishMode.ValueType
@@ -1354,27 +1365,31 @@ class Route(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     HSTS_S_FIELD_NUMBER: _builtins.int
     host: _builtins.str
-    """In lower case and ASCII. It may start with "*." if `certificate` is set."""
+    """The host name, in lower-case ASCII. It may start with "*." if `certificate` is set."""
     path: _builtins.str
-    """Empty, or whole segments such as "/api". The longest match wins."""
+    """The path prefix: empty, or whole segments such as "/api". The longest match wins."""
     port: _builtins.int
-    """The tasks' port. 0 for a redirect. In a request, 0 also asks for the only port that the service declares."""
+    """The tasks' port, or 0 for a redirect. In a request, 0 also selects the service's port if it declares only one."""
     strip_path: _builtins.bool
-    """The tasks see the request's path without `path`."""
+    """Whether to strip `path` from each request's path before passing it to the tasks."""
     redirect: _builtins.str
     """The host that requests are redirected to."""
     certificate: _builtins.str
     """The name and ID of a secret with the host's certificate chain and key. If empty, orch obtains a certificate."""
     certificate_id: _builtins.str
     sticky: _builtins.bool
-    """A cookie keeps each client with one task."""
+    """Enables sticky sessions: a cookie keeps each client with one task."""
     protocol: Global___RouteProtocol.ValueType
-    """Like `port`, it belongs to the tasks of a revision."""
+    """The protocol that the tasks speak. Like `port`, it belongs to a revision, so it may differ between old and new
+    tasks.
+    """
     hsts_s: _builtins.int
     """The max-age of Strict-Transport-Security. Unset for no header; 0 makes browsers forget an earlier one."""
     @_builtins.property
     def access_rules(self) -> Global___AccessRules:
-        """Only without `path`. It declares the rules of the whole host; `Service.protected_hosts` has those in force."""
+        """The declared access rules of the whole host, which only a route without `path` may have. The rules in force are in
+        `Service.protected_hosts`.
+        """
 
     def __init__(
         self,
@@ -1403,7 +1418,9 @@ Global___Route: _TypeAlias = Route  # noqa: Y015
 
 @_typing.final
 class AccessRules(_message.Message):
-    """Who may use a host. A request must pass each part that is set, unless its path is public."""
+    """The rules that say who may use a host name. A request must pass each rule that is set, unless its path is in
+    `public_paths`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1416,14 +1433,16 @@ class AccessRules(_message.Message):
     """The name and ID of a secret with NAME:PASSWORD lines."""
     basic_auth_id: _builtins.str
     forward_auth: _builtins.str
-    """The routed host and path that is asked about each request, such as "auth.example.com/verify"."""
+    """The routed host and path of a forward-auth service, which the proxy asks about each request, such as
+    "auth.example.com/verify".
+    """
     @_builtins.property
     def allow_ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The clients' addresses, in CIDR notation."""
+        """The client addresses that are allowed, in CIDR notation."""
 
     @_builtins.property
     def public_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Paths such as "/hooks", each with all below it."""
+        """The paths that need no authorisation, such as "/hooks". Each includes all paths below it."""
 
     def __init__(
         self,
@@ -1478,7 +1497,7 @@ class Endpoint(_message.Message):
     def spec(self) -> Global___EndpointSpec: ...
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PortConfig]:
-        """With published ports filled in."""
+        """The service's ports, with the allocated published ports filled in."""
 
     @_builtins.property
     def virtual_ips(self) -> _containers.RepeatedCompositeFieldContainer[Global___VirtualIp]: ...
@@ -1537,7 +1556,7 @@ class NetworkAttachmentConfig(_message.Message):
     priority: _builtins.int
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The network process takes 64, including the short name."""
+        """Additional DNS names. The limit is 63 because the network process accepts 64, including the service's short name."""
 
     @_builtins.property
     def driver_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -1596,7 +1615,7 @@ class NetworkAttachment(_message.Message):
     interface_name: _builtins.str
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With prefix length: "10.0.1.5/24"."""
+        """The addresses with their prefix lengths, such as "10.0.1.5/24"."""
 
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1735,7 +1754,7 @@ class FileTarget(_message.Message):
     uid: _builtins.str
     gid: _builtins.str
     mode: _builtins.int
-    """Absent: 0444."""
+    """The file's permission bits. If absent, 0444."""
     def __init__(
         self,
         *,
@@ -1943,7 +1962,9 @@ class BindOptions(_message.Message):
     non_recursive: _builtins.bool
     create_host_path: _builtins.bool
     create_on_only_node: _builtins.bool
-    """Compose's short syntax: like create_host_path, but only if the service cannot run on any other node."""
+    """Set for Compose's short syntax. It creates a missing host path, like create_host_path, but only if the service
+    cannot run on any other node.
+    """
     def __init__(
         self,
         *,
@@ -2042,7 +2063,7 @@ class ImageMountOptions(_message.Message):
     subpath: _builtins.str
     """Path inside the image to mount instead of its root."""
     digest: _builtins.str
-    """Set at deploy, like ContainerSpec.image_digest."""
+    """The digest that the image was pinned to at deploy time, like ContainerSpec.image_digest."""
     def __init__(
         self,
         *,
@@ -2075,14 +2096,16 @@ class HealthConfig(_message.Message):
     start_period_ms: _builtins.int
     start_interval_ms: _builtins.int
     tcp_port: _builtins.int
-    """Passes if this port accepts a connection."""
+    """A TCP check, which the node also makes itself. It passes if this port accepts a connection."""
     @_builtins.property
     def test(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in Docker: ["NONE"], ["CMD", args…] or ["CMD-SHELL", command]. If empty, the image's health check is used."""
 
     @_builtins.property
     def http(self) -> Global___HttpCheck:
-        """Checks that the node makes itself, in the task's network. At most one of these and `test` is set."""
+        """An HTTP check, which the node makes itself from the task's network namespace. At most one of `http`, `tcp_port` and
+        `test` is set.
+        """
 
     def __init__(
         self,
@@ -2125,16 +2148,16 @@ Global___HealthConfig: _TypeAlias = HealthConfig  # noqa: Y015
 
 @_typing.final
 class HttpCheck(_message.Message):
-    """A GET request, which passes with a status from 200 to 399."""
+    """A health check that sends a GET request, and passes with a status from 200 to 399."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     PORT_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     port: _builtins.int
-    """0: the service's only port, which the manager fills in."""
+    """The port to check. 0 means the service's only port, which the manager fills in."""
     path: _builtins.str
-    """Starts with a slash, and may have a query."""
+    """The request's path. It starts with a slash, and may have a query."""
     def __init__(
         self,
         *,
@@ -2202,7 +2225,7 @@ class Ulimit(_message.Message):
     HARD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     soft: _builtins.int
-    """-1: unlimited."""
+    """The soft and hard limits. -1 means unlimited."""
     hard: _builtins.int
     def __init__(
         self,
@@ -2306,11 +2329,11 @@ class DeviceRequest(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """Such as "nvidia.com/gpu". Empty: the node's GPUs, of whatever vendor."""
+    """The CDI kind, such as "nvidia.com/gpu". Empty means the node's GPUs, of whatever vendor."""
     count: _builtins.int
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Such as "0". The name "all" stands for all devices of the kind."""
+        """The devices' names, such as "0". The name "all" means all devices of the kind."""
 
     def __init__(
         self,
@@ -2337,12 +2360,14 @@ class Device(_message.Message):
     HARDWARE_FIELD_NUMBER: _builtins.int
     IS_GROUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """Such as "nvidia.com/gpu=0"."""
+    """The device's qualified CDI name, such as "nvidia.com/gpu=0"."""
     is_group: _builtins.bool
-    """The name stands for other devices together, so it is not counted."""
+    """Whether the name refers to a group of other devices, in which case it is not counted as a device itself."""
     @_builtins.property
     def hardware(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What only one task can have, such as the device node "c 195:0". Other names may stand for the same hardware."""
+        """The hardware that only one task at a time may have, such as the device node "c 195:0". Several device names may
+        refer to the same hardware.
+        """
 
     def __init__(
         self,
@@ -2370,8 +2395,8 @@ class Privileges(_message.Message):
     SELINUX_LABEL_FIELD_NUMBER: _builtins.int
     privileged: _builtins.bool
     allow_new_privileges: _builtins.bool
-    """Setuid programs work. Admission sets it to true if it is absent, as in Docker.
-    Safe: a setuid program gains nothing that `user: root` would not give.
+    """Whether setuid executables work. If it is absent, admission sets it to true, as in Docker.
+    Safe: a setuid executable gains nothing that `user: root` would not give.
     """
     seccomp: _builtins.str
     """"unconfined" or a profile in OCI JSON format. If empty, the default profile is used."""
@@ -2510,12 +2535,12 @@ class Capacity(_message.Message):
     resource: _builtins.str
     """"space", "inodes" or "memory" """
     path: _builtins.str
-    """A directory of orch on the file system. Empty for memory."""
+    """One of orch's directories on the file system. Empty for memory."""
     used: _builtins.int
-    """In bytes or inodes. What is reserved for root counts as neither."""
+    """The used and the free amount, in bytes or inodes. What is reserved for root counts as neither."""
     free: _builtins.int
     cannot_grow: _builtins.bool
-    """It is a loopback image that needs more space, and cannot get it."""
+    """Whether the file system is a loopback image that needs more space, but cannot be grown."""
     def __init__(
         self,
         *,

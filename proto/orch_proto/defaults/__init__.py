@@ -5,7 +5,7 @@ Code uses these constants instead of literals. ``python tools/defaults_page.py``
 """
 
 # ruff: noqa: F403 -- all settings share one namespace
-# The import order is the order of the generated page.
+# The order of the imports determines the order of the sections in the generated page.
 # isort: off
 from orch_proto.defaults.table import *
 from orch_proto.defaults.services import *

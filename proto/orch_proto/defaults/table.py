@@ -1,4 +1,4 @@
-"""The table in which the other modules of this package register their settings."""
+"""The table of defaults and limits, in which the other modules of this package register their settings."""
 
 from __future__ import annotations
 
@@ -28,16 +28,19 @@ TABLE: Final[list[Setting]] = []
 
 
 class SettingGroup:
-    """A titled section of the table."""
+    """A titled section of the table of defaults and limits, through which settings are registered."""
 
     def __init__(self, title: str) -> None:
         self._title = title
 
     def add(self, name: str, value: _Value, unit: Unit, kind: Kind, reason: str) -> _Value:
-        """Registers a setting and returns its value."""
+        """Adds a default or limit to `TABLE` and returns its value, so that it can be assigned to a constant.
+
+        `name` and `reason` are the texts that the generated documentation shows.
+        """
         TABLE.append(Setting(self._title, name, value, unit, kind, reason))
         return value
 
     def add_text(self, name: str, value: str, reason: str) -> str:
-        """Registers a default that is a string and returns it."""
+        """Adds a default whose value is a string to `TABLE`, and returns the value."""
         return self.add(name, value, "", "default", reason)
