@@ -1,7 +1,7 @@
-"""Communicates with agents over one stream each, sending assignment changes and receiving status batches.
+"""The dispatcher: the part of the leader that sends assignments to agents and receives their status reports.
 
-`service` serves the streams, `node_liveness` tracks their sessions, and `distribution` routes changes to them. `feed`
-publishes `endpoints` in `topics` that nodes share, `assignments` adds what one node needs, and `broadcast` paces the
-sending. `task_statuses` validates reports, `heartbeat_deadlines` tracks heartbeats, and `calls` sends requests to
-nodes.
+Each agent has one gRPC stream, called its session. `service` serves the streams, `node_liveness` tracks the sessions,
+and `distribution` routes store changes to the sessions that they affect. `feed` publishes service `endpoints` in
+`topics`, which many nodes subscribe to. `assignments` adds what only one node needs, and `broadcast` paces the sending.
+`task_statuses` validates status reports, `heartbeat_deadlines` tracks heartbeats, and `calls` sends requests to nodes.
 """

@@ -1,4 +1,7 @@
-"""Gives access rules to the ingress nodes that apply them, and keeps protected routes from all other nodes."""
+"""Adds the access rules of routes, such as basic auth, to the service discovery data that nodes receive.
+
+Only ingress nodes enforce access rules. All other nodes receive neither the rules nor the routes that they protect.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,11 @@ from orch_proto.objects_pb2 import Secret, Service
 def add_access_rules(
     reader: StoreReader, service: Service, header: ServiceEndpoints, earlier: ServiceEndpoints
 ) -> None:
-    """Adds the access rules of a header's routes. It reuses the digests in the service's `earlier` header."""
+    """Adds the access rules of a service's protected hosts to `header`, the service's description for nodes.
+
+    Basic auth passwords are added as salted digests. To save hashing them again, the digests in `earlier`, the
+    service's previous header, are reused if the salt is the same.
+    """
     for route in header.routes:
         route.ClearField("access_rules")
     _add_covered_hosts(service, header)
@@ -31,14 +38,18 @@ def add_access_rules(
                 )
             rules.password_digests.extend(by_salt[salt])
         header.protected_hosts[host].CopyFrom(rules)
-    # Admission cannot refuse the hosts that a wildcard comes to serve. Empty access rules deny, and always fit.
+    # Admission cannot enforce the size limit for a host that falls back to a wildcard route later. If the rules have
+    # grown too large, those hosts get empty access rules, which deny every request and always fit.
     if sum(rules.ByteSize() for rules in header.protected_hosts.values()) > 1.5 * defaults.ACCESS_RULES_BYTES:
         for host in service.wildcard_served_hosts:
             header.protected_hosts[host].Clear()
 
 
 def _add_covered_hosts(service: Service, header: ServiceEndpoints) -> None:
-    """Adds the routes of protected hosts that a wildcard serves. They reach each revision's tasks as it does."""
+    """Adds a copy of each wildcard route to `header` for every protected host that the wildcard serves.
+
+    Each copy reaches the tasks of each revision on the same port, and with the same protocol, as the wildcard route.
+    """
     own = list(header.routes)
     for route in with_wildcard_served_hosts(service, own)[len(own) :]:
         header.routes.append(route)
@@ -54,12 +65,16 @@ def _digests(secret: Secret | None, salt: str) -> list[bytes]:
     try:
         lines = parse_passwords(secret.spec.data) if secret else []
     except ValueError:
-        return []  # nobody enters
+        return []  # without valid passwords, every login is refused
     return sorted(hashlib.sha256(salt.encode() + base64.b64encode(line)).digest() for line in lines)
 
 
 def open_part(reader: StoreReader, header: ServiceEndpoints) -> ServiceEndpoints:
-    """Returns a header without access rules, and without the routes that could serve a protected host."""
+    """Returns the version of a service's header for the nodes that do not enforce access rules.
+
+    It has no access rules, and no route for a host that any service protects. If there is no such route, `header`
+    itself is returned.
+    """
     routes = [
         route
         for route in header.routes

@@ -1,9 +1,9 @@
 """Tracks which nodes may still send new connections to stopping tasks.
 
-A task is removed from every node's load balancer before it stops. The tasks of one topic and one broadcast form a
-round, which each follower confirms once. After the last confirmation their own nodes may proceed. A detached follower
-confirms in its next session, or is no longer waited for once it is down. A lost confirmation is harmless, because no
-node waits longer than the task's stop delay.
+A task is removed from every node's load balancer before it stops. The tasks that one broadcast removes from one topic
+form a round, which each subscriber of the topic confirms once. After the last confirmation, the nodes that run those
+tasks may stop them. A detached subscriber confirms in its next session, or is no longer waited for once it is down. A
+lost confirmation is harmless, because no node waits longer than the task's stop delay.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-#: A node that never confirms forgets older rounds, whose tasks have long stopped.
+#: The most unconfirmed rounds that are kept for one node. Older rounds are dropped, since their tasks have long
+#: stopped.
 _ROUNDS_KEPT: Final = 256
-#: How long a node that has been told what it follows, but does not confirm it, holds up the drains of other services.
+#: How long a node that was asked to confirm its subscriptions, but does not, may delay the draining of other services.
 _DOUBT_S: Final = 30.0
 
 
@@ -29,7 +30,7 @@ class _Round:
 
 
 class _Request(NamedTuple):
-    """An assignment set that a node must confirm, and the latest round that this settles."""
+    """A request to a node to confirm an assignment set, with the latest draining round that the confirmation covers."""
 
     set_number: int
     round_number: int
@@ -37,37 +38,43 @@ class _Request(NamedTuple):
 
 @dataclass(slots=True)
 class _Debt:
-    """What one node has yet to confirm."""
+    """The draining rounds that one node has not confirmed yet."""
 
     rounds: deque[_Round] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
-    #: The requests of this session.
+    #: The confirmations that have been requested in the node's current session.
     asked: deque[_Request] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
 
 
 class DrainTracker:
-    """The draining tasks and the confirmations that they are waiting for."""
+    """Tracks which nodes must still confirm that they have removed stopping tasks from their load balancers.
+
+    Tasks that are removed together form a round. They may stop once every node has confirmed that round.
+    """
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
         self._number = 0
         self._debts: dict[str, _Debt] = {}
-        #: The nodes that may send traffic to any task, until they confirm this round.
+        #: The nodes that may still send traffic to any task, each with the number of the round that it must confirm to
+        #: rule that out.
         self._doubted: dict[str, int] = {}
-        #: When each of them was first asked to.
+        #: When each node in `_doubted` was first asked for that confirmation.
         self._asked_s: dict[str, float] = {}
-        #: The round that releases each task. It lasts only while some node owes it.
+        #: The round whose confirmation lets each task stop, by task ID. An entry lasts only while some node has yet to
+        #: confirm it.
         self._round_of: WeakValueDictionary[str, _Round] = WeakValueDictionary()
 
     @property
     def debtors(self) -> Collection[str]:
-        """The nodes that have something to confirm."""
+        """The IDs of the nodes that have yet to confirm the removal of some task from their load balancers."""
         return self._debts.keys()
 
     def doubt(self, node_ids: Collection[str]) -> None:
-        """Makes all drains wait for these nodes, until they have confirmed what they follow now.
+        """Makes the draining of every task wait for these nodes, until they confirm their current assignments.
 
-        A new leader does not know what the nodes have been told. And when a service moves to another topic, the
-        followers of the old one still have its tasks.
+        This is for nodes whose load balancers may contain tasks from outside their current topics. A new leader does
+        not know what the nodes have been told. And when a service moves to another topic, the subscribers of the old
+        topic still have its tasks.
         """
         self._add_round((), node_ids)
         for node_id in node_ids:
@@ -75,7 +82,11 @@ class DrainTracker:
             self._asked_s.pop(node_id, None)
 
     def start(self, task_ids: Collection[str], followers: set[str]) -> set[str]:
-        """Starts a round for tasks whose removal has been published. Returns the nodes that must confirm it."""
+        """Starts waiting for nodes to confirm that they have removed these tasks from their load balancers.
+
+        The removal must already be published. Returns the IDs of the nodes that must confirm it: `followers`, which
+        subscribe to the tasks' topic, and the nodes passed to `doubt` that are still in doubt.
+        """
         for node_id in [key for key, at_s in self._asked_s.items() if self._now_s() > at_s + _DOUBT_S]:
             del self._doubted[node_id], self._asked_s[node_id]
         node_ids = followers | self._doubted.keys()
@@ -83,7 +94,10 @@ class DrainTracker:
         return node_ids
 
     def cancel(self, task_id: str) -> None:
-        """Keeps the confirmations of a task's earlier removal from releasing it, because it has had traffic since."""
+        """Cancels a task's earlier draining, so that late confirmations of it do not allow the task to stop.
+
+        The task has been back in the load balancers since then.
+        """
         self._round_of.pop(task_id, None)
 
     def _add_round(self, task_ids: Collection[str], node_ids: Collection[str]) -> None:
@@ -96,7 +110,11 @@ class DrainTracker:
             self._debts[node_id].rounds.append(added)
 
     def mark_sent(self, node_id: str, number: int) -> bool:
-        """Records that assignment set `number` brings a node up to date. Returns whether it must be confirmed."""
+        """Records that assignment set `number` will tell a node about all draining tasks so far.
+
+        Returns whether the set must ask for a confirmation, which is so if the node has a round that it has not been
+        asked about.
+        """
         debt = self._debts.get(node_id)
         if debt is None:
             return False
@@ -109,7 +127,10 @@ class DrainTracker:
         return True
 
     def confirmed(self, node_id: str, number: int) -> list[str]:
-        """Records that a node has applied set `number`. Returns the tasks that may now stop."""
+        """Records that a node has applied assignment set `number`.
+
+        Returns the IDs of the draining tasks that may now stop.
+        """
         debt = self._debts.get(node_id)
         if debt is None:
             return []
@@ -119,12 +140,12 @@ class DrainTracker:
         return self._settle(node_id, latest)
 
     def session_started(self, node_id: str) -> None:
-        """Asks a node again for the confirmations that its earlier session did not send."""
+        """Forgets the confirmations requested in a node's previous session, so that its new session asks again."""
         if node_id in self._debts:
             self._debts[node_id].asked.clear()
 
     def node_gone(self, node_id: str) -> list[str]:
-        """Stops waiting for a node that is down or removed. Returns the tasks that may now stop."""
+        """Stops waiting for a node that is down or removed. Returns the IDs of the draining tasks that may now stop."""
         return self._settle(node_id, self._number)
 
     def _settle(self, node_id: str, latest: int) -> list[str]:

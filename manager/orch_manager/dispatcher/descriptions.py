@@ -1,4 +1,7 @@
-"""Limits on a node's description. The leader copies parts of it into tasks, including those of other nodes."""
+"""Validates and sanitises the description that a node reports about itself.
+
+The limits matter because the leader copies parts of a description into tasks, including the tasks of other nodes.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,16 @@ from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.errors import FailedPrecondition
 
 _KEY_BYTES: Final = 32
-#: The scheduler compares these for each task. A device node counts once for each name that includes it.
+#: The most device nodes that a node may report, since the scheduler compares them for each task. A device node counts
+#: once for each CDI device name that includes it.
 _HARDWARE_ENTRIES: Final = 16 * defaults.NODE_DEVICES
 
 
 def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescription:
-    """Returns the description to store, with its problems shortened and made printable.
+    """Returns a sanitised copy of a node's reported description, for the store.
+
+    Problem texts are truncated and made printable. Engine labels, invalid devices and an invalid data-path address or
+    key are dropped.
 
     Raises:
         FailedPrecondition: the description, or a name in it, is too long.
@@ -35,7 +42,8 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     # orchd has no engine labels, so a node that reports any must be trying to attract constrained services.
     if accepted.engine.labels:
         accepted.engine.labels.clear()
-    # These go into the table of peers, which the other nodes apply as a whole.
+    # The key and the address go into the table of peers. Other nodes apply that table as a whole, so it must have no
+    # invalid entry.
     if len(accepted.data_path_key) != _KEY_BYTES:
         accepted.ClearField("data_path_key")
     parsed = ipaddress.ip_address(canonical_address(accepted.data_path_address) or "::1")

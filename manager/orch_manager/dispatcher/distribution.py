@@ -1,4 +1,4 @@
-"""Routes changes of the store to the sessions that they concern, and tells nodes when their tasks have drained."""
+"""Routes store changes to the agent sessions that they affect, and tells nodes when their tasks have drained."""
 
 from __future__ import annotations
 
@@ -46,13 +46,17 @@ _WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCe
 
 
 class Distributor:
-    """Keeps the assignments of the attached nodes up to date.
+    """Watches the store, and keeps the assignments of the attached nodes up to date.
+
+    It also coordinates connection draining: it tells a node when no other node sends traffic to a stopping task any
+    more.
 
     Args:
         store: the cluster state.
         clock: the time source.
         sessions: the attached sessions, by node ID.
-        tolerate: runs the dispatcher's work on one object, and returns None if it fails.
+        tolerate: called as `tolerate(item, function, *args)`. It returns the function's result, or None if the function
+            fails, so that one bad object does not stop the dispatcher.
     """
 
     def __init__(
@@ -66,15 +70,15 @@ class Distributor:
         self.broadcaster = Broadcaster(sessions)
         self._building = IterationLimit(_SETS_PER_ITERATION)
         self._watch: Watch | None = None
-        #: The nodes that the current batch of events has orders for.
+        #: The IDs of the nodes whose assignments are changed by the current batch of store events.
         self._concerned: set[str] = set()
         #: The tasks whose drain starts with the next broadcast.
         self._to_drain: list[Task] = []
-        #: How often the unhealthy tasks of one node may cut the pause between broadcasts short.
+        #: Limits how often one node's unhealthy tasks may shorten the pause between broadcasts.
         self._urgency = RateLimit(per_second=0.1, burst=5)
 
     async def run(self) -> None:
-        """Distributes changes during one term, until cancelled."""
+        """Watches the store and sends the changes to the agents, until cancelled at the end of the leader's term."""
         self.drains.doubt([node.id for node in self.store.all(Node) if node.status.state != NODE_STATE_DOWN])
         self.resync()
         try:
@@ -90,13 +94,16 @@ class Distributor:
             self._to_drain = []
 
     def session_started(self, session: AgentSession) -> None:
-        """Puts a new session in line for its first assignments."""
+        """Queues a new agent session to receive its first, complete assignment set."""
         session.assignments.mark_everything()
         self.drains.session_started(session.node_id)
         self.broadcaster.enqueue([session])
 
     def session_closed(self, session: AgentSession) -> None:
-        """Stops waiting for a session that is no longer among the attached ones."""
+        """Frees a closed session's place in the broadcast, and stops waiting for its node if the node is also down.
+
+        The session must already have been removed from `sessions`.
+        """
         self.broadcaster.finished(session)
         self._forget_if_gone(session.node_id)
 
@@ -115,7 +122,8 @@ class Distributor:
             else:
                 self.feed.tolerate(event.new or event.old, self._observe, event)
         concerned, self._concerned = self._concerned, set()
-        # More orders follow in a large change. They wait for the broadcast, which these nodes would get anyway.
+        # If many nodes are affected, more changes are likely to follow. Batch them into the broadcast, which these
+        # nodes would get anyway.
         if len(concerned) > WAVE_SESSIONS:
             self.broadcaster.request(concerned, orders=len(concerned))
             return
@@ -124,9 +132,9 @@ class Distributor:
             self._wake(node_id)
 
     def resync(self) -> None:
-        """Catches up after lost events or a reconcile error.
+        """Schedules a recomputation of every node's assignments, after lost store events or a reconcile error.
 
-        Tasks that began to stop meanwhile get their full stop delay.
+        Tasks that began to stop in the meantime are not reported as drained, so they wait for their full stop delay.
         """
         self.feed.everything_changed()
         self.broadcaster.request(self.sessions)
@@ -143,7 +151,7 @@ class Distributor:
             self.feed.service_changed(event.object_id)
             was_in_use = isinstance(old, Service) and not old.pending_delete
             if was_in_use and isinstance(new, Service) and new.pending_delete:
-                # Its other tasks are still to be marked for removal.
+                # The service's other tasks are handled when they, too, are marked for removal.
                 for task in self.store.find(Task, service_id=new.id, desired_state=task_states.REMOVE):
                     self._end_drain_if_removed(task)
         elif event.kind is Cluster:
@@ -172,7 +180,7 @@ class Distributor:
             session.assignments.task_changed(task.id)
             self._concerned.add(task.node_id)
             if task.restart_count and task.status.state == task_states.ASSIGNED:
-                self._wake(task.node_id)  # it replaces a failed task
+                self._wake(task.node_id)  # the task replaces a failed task, so it does not wait for a broadcast
         if changes_endpoints(old, new):
             self.feed.task_changed(task)
         had_traffic = old is not None and gets_traffic(old)
@@ -186,14 +194,17 @@ class Distributor:
     # ---- sending -------------------------------------------------------------------------------------
 
     def _wake(self, node_id: str) -> None:
-        """Sends a node its assignments ahead of any broadcast, unless it is waiting in line for its first ones."""
+        """Wakes a node's session to send its assignments now, without waiting for a broadcast.
+
+        A session that is still queued for its first assignment set keeps its place in the queue.
+        """
         if (session := self.sessions.get(node_id)) is not None:
             if session.assignments.number:
                 session.mark_assignments()
             session.wake.set()
 
     async def _catch_up(self) -> None:
-        """Publishes everything that has been committed."""
+        """Processes all queued store events, and publishes them in the feed until it reflects every commit."""
         while True:
             if self._watch is not None and self._watch.queued:
                 self._observe_all(self._watch.drain(EVENTS_PER_ITERATION))
@@ -204,7 +215,11 @@ class Distributor:
             await asyncio.sleep(0)
 
     async def _prepare_broadcast(self) -> set[str]:
-        """Publishes the changes and starts the waiting drains. Returns the nodes that must be notified of either."""
+        """Publishes the pending changes and starts draining the tasks that wait for it.
+
+        Returns the IDs of the nodes that the broadcast must reach: those with changes to receive, or a removal to
+        confirm.
+        """
         await self._catch_up()
         feed = self.feed
         node_ids = feed.audiences.of(feed.news) | feed.moved_from
@@ -223,7 +238,7 @@ class Distributor:
         return node_ids
 
     async def take_assignments(self, session: AgentSession) -> list[ManagerMessage]:
-        """Returns the parts of a session's next assignment set, if it has news."""
+        """Builds a session's next assignment set and returns its messages, or an empty list if there is no news."""
         assignments = session.assignments
         if assignments.has_tasks:
             async with self._building:
@@ -237,14 +252,19 @@ class Distributor:
     # ---- connection draining -------------------------------------------------------------------------
 
     def _start_drain(self, task: Task, *, had_traffic: bool) -> None:
-        """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
+        """Starts connection draining for a stopping or unhealthy task.
+
+        The task's node is told once no other node sends traffic to the task. It is told immediately if the task had no
+        traffic, or if its service is being removed.
+        """
         self.drains.cancel(task.id)
         service = self.store.get(Service, task.service_id)
         if service is None or _is_removed(service):
             self._note_drained(task, at_once=True)
         elif not had_traffic:
             self._note_drained(task)
-        # DNS clients cache addresses, so the full stop delay applies if there may be any.
+        # Clients of a DNS round-robin service cache task addresses, so the full stop delay applies if it may have any
+        # clients.
         elif service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR or not self.feed.topic_of(service.id):
             self._to_drain.append(task)
             self.broadcaster.request(is_urgent=not task_states.should_run(task) or self._may_hurry(task.node_id))
@@ -261,7 +281,7 @@ class Distributor:
         return True
 
     def confirmed(self, session: AgentSession, set_id: str) -> None:
-        """Records that a node has applied an assignment set to its network."""
+        """Records that a node has applied an assignment set to its network, and lets drained tasks stop."""
         if self.sessions.get(session.node_id) is session:
             self._release(self.drains.confirmed(session.node_id, session.assignments.number_of(set_id)))
 
@@ -277,24 +297,30 @@ class Distributor:
             self._concerned.add(task.node_id)
 
     def _forget_if_gone(self, node_id: str) -> None:
-        """Stops waiting for a node's confirmations once it is both detached and down."""
+        """Drops a node's subscriptions and stops awaiting its drain confirmations, if it is detached and down."""
         if node_id not in self.sessions and not task_states.node_is_up(self.store.get(Node, node_id)):
             self.feed.audiences.forget(node_id)
             self._release(self.drains.node_gone(node_id))
 
 
 def _is_removed(service: Service) -> bool:
-    """Returns whether a service is being removed, and has no routes or passed ports whose requests could finish."""
+    """Returns whether a service is being removed and its tasks may stop without draining connections.
+
+    Draining is still needed if the service has just had routes, or has published ports that pass to another service.
+    """
     return service.pending_delete and not takes_requests(service) and not pending_ports(service)
 
 
 def _is_draining(task: Task | None) -> bool:
-    """Returns whether a running task should no longer receive traffic."""
+    """Returns whether a task is running but should no longer receive traffic, because it is stopping or unhealthy."""
     return task is not None and task.status.state == task_states.RUNNING and not gets_traffic(task)
 
 
 def _as_peer(node: StoreObject | None) -> object:
-    """Returns what other nodes are told about a node and its tasks."""
+    """Returns the properties of a node that other nodes receive, directly or in the endpoints of its tasks.
+
+    Callers compare two results to see whether a change to the node must be published.
+    """
     if not isinstance(node, Node):
         return None
     description = node.description

@@ -6,7 +6,10 @@ import asyncio
 
 
 class IterationLimit:
-    """Admits `limit` tasks at a time, in order. A permit becomes free only in the iteration after its task has left."""
+    """An async context manager that lets at most `limit` asyncio tasks enter in each iteration of the event loop.
+
+    Tasks enter in order of arrival. A permit is released only in the iteration after its task has left the block.
+    """
 
     def __init__(self, limit: int) -> None:
         self._permits = asyncio.Semaphore(limit)

@@ -1,4 +1,8 @@
-"""The leader's side of leases: it renews them, and knows when one has ended. Decision 108 argues each race."""
+"""Grants and renews the leases of volumes with automatic failover, and works out when a lease has expired.
+
+This is the leader's side of fencing: once a node's lease for a volume expires, the node blocks traffic from the tasks
+that mount the volume. Decision 108 explains why each race is safe.
+"""
 
 from __future__ import annotations
 
@@ -36,44 +40,52 @@ _COPIES_PER_ITERATION: Final = 50
 
 
 def has_failover(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a copy is usable, and its volume has the key."""
+    """Returns whether a volume copy is current and confirmed, and its volume is configured with `failover`."""
     return is_usable(copy) and policies_of(reader, copy.volume).HasField("failover")
 
 
 def _nodes_with_fences(reader: StoreReader) -> set[str]:
-    """Returns the nodes that are up, and may have a fence. Just after an election, they may have no session yet."""
+    """Returns the IDs of the nodes that are up and may fence tasks, because they have a leased or `failover` volume.
+
+    The result comes from the store, since the nodes may have no session yet just after an election.
+    """
     copies = (copy for copy in reader.all(VolumeCopy) if copy.is_leased or has_failover(reader, copy))
     return {copy.node_id for copy in copies if node_is_up(reader.get(Node, copy.node_id))}
 
 
 class Leases:
-    """The leases that this manager has granted. It relies on nothing from before its election."""
+    """Grants, renews and ends the leases of volumes with automatic failover, on the leader.
+
+    While a node has a lease, the tasks that mount the volume may send traffic. When the lease expires, the node fences
+    them. The leader needs no record of the renewals from before its election.
+    """
 
     def __init__(self, store: Store, clock: Clock, sessions: Mapping[str, AgentSession]) -> None:
         self._store = store
         self._clock = clock
         self._sessions = sessions
-        #: The term that this manager leads, and since when. No earlier leader has granted a lease after that time.
+        #: The term in which this manager leads, and when it was elected. No earlier leader has granted a lease after
+        #: that time.
         self._term: int | None = None
         self._elected_s = math.inf
-        #: When each node last got a renewal, by volume.
+        #: When each lease was last renewed, by node ID and then by volume.
         self._renewed_s: dict[str, dict[str, float]] = {}
-        #: The volumes that failovers have stopped renewing.
+        #: The volumes whose leases are not renewed because a failover is under way.
         self._stopped: Counter[str] = Counter()
         self._pauses = 0
         self._paused_until_s = 0.0
-        #: The nodes that may still have a fence that a pause must lift.
+        #: The IDs of the nodes that have not yet confirmed lifting their fences for a pause of the leases.
         self._unlifted: set[str] = set()
         self._lifted = asyncio.Event()
 
     def start_term(self) -> None:
-        """Notes that this manager has been elected."""
+        """Resets the lease state when this manager is elected, and records the term and the time of the election."""
         self._term, self._elected_s = self._store.term, self._clock.monotonic_s()
         self._renewed_s.clear()
         self._paused_until_s = 0.0
 
     def end_term(self) -> None:
-        """Notes that this manager no longer leads."""
+        """Records that this manager is no longer the leader, so that it renews no more leases."""
         self._term, self._elected_s = None, math.inf
 
     def _still_leads(self, term: int | None) -> bool:
@@ -83,22 +95,35 @@ class Leases:
     # ---- renewals ------------------------------------------------------------------------------------
 
     def prompt(self, node_id: str) -> None:
-        """Has a node send a request now."""
+        """Asks a node's agent to send its lease request now instead of at its next renewal.
+
+        Does nothing without a session.
+        """
         if (session := self._sessions.get(node_id)) is not None:
             session.send(ManagerMessage(leases=LeaseAnswer(is_prompt=True)))
 
     def attached(self, node_id: str) -> None:
-        """Prompts a node that has a new session, if it is recorded with a lease. It may have lost its marks."""
+        """Asks a newly attached node for a lease request, if the store says that one of its volume copies is leased.
+
+        The node may have lost the marks on its disk that say which volumes it must fence, and would then not ask.
+        """
         if any(copy.is_leased for copy in self._store.find(VolumeCopy, node_id=node_id)):
             self.prompt(node_id)
 
     def offer(self, copy: VolumeCopy) -> None:
-        """Prompts the node of a copy that `has_failover`, and has no lease. A node that has one asks on its own."""
+        """Asks the node of a volume copy with `failover` to request a lease, if the copy has none yet.
+
+        Does nothing while no new leases are granted. A node that already has a lease requests its renewal without being
+        asked.
+        """
         if not copy.is_leased and self._is_granting(self._store) and self._has_lasting_quorum():
             self.prompt(copy.node_id)
 
     async def _eligible(self, node_id: str) -> set[str]:
-        """Returns a node's volumes with `failover`. A change meanwhile counts from the next request."""
+        """Returns the names of the volumes with `failover` that have a usable copy on a node.
+
+        The scan yields to the event loop, so a concurrent change may only take effect at the node's next lease request.
+        """
         volumes = set()
         for number, copy in enumerate(filter(is_usable, self._store.find(VolumeCopy, node_id=node_id)), start=1):
             if has_failover(self._store, copy):
@@ -108,7 +133,11 @@ class Leases:
         return volumes
 
     def _wanted(self, reader: StoreReader, node_id: str, eligible: set[str]) -> set[str]:
-        """Returns those of the `_eligible` volumes that a node should have a lease for."""
+        """Returns the volumes among `eligible` for which a node should now have a lease.
+
+        The set is empty while leases are paused or the cluster has too few managers. If the quorum may be about to be
+        lost, existing leases are kept, but no new lease is started.
+        """
         if not self._is_granting(reader):
             return set()
         copies = [
@@ -123,10 +152,10 @@ class Leases:
         return not is_paused and has_enough_managers(reader)
 
     def _has_lasting_quorum(self) -> bool:
-        """Returns whether the managers whose daemons are attached, and are not exiting, make a quorum.
+        """Returns whether this leader and the managers whose daemons are attached and not exiting make up a quorum.
 
-        A leader whose daemon exits lifts the fences and transfers its leadership, a moment before the quorum goes with
-        it.
+        A leader whose daemon exits lifts the fences and transfers its leadership, a moment before its exit costs the
+        cluster the quorum. Its successor must not start new leases in that moment.
         """
         own_id = self._store.datastore.status().member_id
         voters = self._voters()
@@ -135,22 +164,27 @@ class Leases:
         return 1 + len(staying) >= self._store.datastore.quorum.needed(len(voters))
 
     def _voters(self) -> dict[Member, bool]:
-        """Returns whether each voter is reachable."""
+        """Returns the voting managers, each mapped to whether this manager can reach it."""
         status = self._store.datastore.status()
         reachable = {status.member_id, *(peer.raft_id for peer in status.peers if peer.reachable)}
         return {each: each.raft_id in reachable for each in status.members if each.suffrage is Suffrage.VOTER}
 
     async def answer(self, session: AgentSession, request: LeaseRequest) -> LeaseAnswer:
-        """Returns the answer to a request, once the quorum has confirmed this leader. The session limits the wait."""
+        """Handles a node's lease request, and returns which of its leases are renewed, lifted or replaced.
+
+        It answers only after a quorum has confirmed that this manager is still the leader. That wait has no timeout,
+        because it is cancelled when the session ends.
+        """
         node_id = session.node_id
         eligible = set() if request.is_restarting else await self._eligible(node_id)
         unleased = await self._record(session, request, eligible)
         while not await self._confirm_leadership():  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
-        # Nothing is awaited from here on, so `end` either prevents this renewal or knows its time.
+        # Nothing is awaited from here on, so a concurrent `end` either prevents this renewal or sees its time.
         wanted = self._wanted(self._store, node_id, eligible)
         answer = LeaseAnswer(duration_ms=defaults.LEASE_MS)
-        # The node reports all its marks in each request, and one with too many would end its session.
+        # Limit the new leases: the node lists all its marked volumes in each request, and an oversized request would
+        # end its session.
         room = defaults.FOUND_VOLUME_COPIES - len(request.marked)
         new = sorted(wanted.difference(request.marked))[:room]
         for volume in sorted({*request.marked, *new}):
@@ -162,7 +196,8 @@ class Leases:
                 (answer.lifted if may_go else answer.renewed).append(volume)
             elif may_go:
                 answer.replaced.append(volume)
-        # An entry stays while its lease can matter, even if the copy was replaced meanwhile.
+        # A renewal time is kept for as long as the node has a copy of the volume, even a replaced copy, since its lease
+        # may still matter.
         now_s = self._clock.monotonic_s()
         earlier = self._renewed_s.pop(node_id, {})
         renewed = {volume: at_s for volume, at_s in earlier.items() if copy_on(self._store, volume, node_id)}
@@ -174,20 +209,28 @@ class Leases:
         return answer
 
     async def _confirm_leadership(self) -> bool:
-        """Asks the quorum. Both datastores let concurrent calls share one round, which begins after all of them."""
+        """Returns whether a quorum confirms that this manager is still the leader, in the same term.
+
+        Both datastores let concurrent calls share one round trip to the quorum, which begins after all of those calls.
+        """
         term = self._term
         try:
             await self._store.read_barrier()
         except ConsensusError:
             return False
-        return self._still_leads(term)  # a follower passes a barrier too
+        return self._still_leads(term)  # a read barrier also succeeds on a follower
 
     async def _record(self, session: AgentSession, request: LeaseRequest, eligible: set[str]) -> set[str]:
-        """Updates `is_leased` of a node's copies. Returns the marked volumes on whose fences no leader can rely."""
+        """Stores `is_leased` for a node's volume copies, according to the fences that the node reports.
+
+        Returns the volumes that the node has marked for fencing, but whose fences are now safe to lift, because no
+        leader can rely on them. If the write fails, the error is logged and the result is empty.
+        """
         edits, unleased = self._edits(self._store, session.node_id, request, eligible)
         if not edits and not unleased:
             return set()
-        # Even without an edit, only a transaction comes after every write whose outcome was unknown.
+        # Use a transaction even if there is nothing to edit: only a transaction is ordered after every earlier write
+        # whose outcome was unknown.
         try:
             timeout_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
             write = partial(self._write, session, request, eligible)
@@ -200,7 +243,7 @@ class Leases:
         self, session: AgentSession, request: LeaseRequest, eligible: set[str], transaction: Transaction
     ) -> set[str]:
         if self._sessions.get(session.node_id) is not session:
-            return set()  # a later session may have lifted what this one reports
+            return set()  # a later session may have lifted the fences that this session reports
         edits, unleased = self._edits(transaction, session.node_id, request, eligible)
         for copy in edits:
             transaction.update(copy)
@@ -221,21 +264,29 @@ class Leases:
     # ---- the end of a lease --------------------------------------------------------------------------
 
     def ends_s(self, copy: VolumeCopy) -> float:
-        """Returns the latest time at which a leased copy's lease ends, on the monotonic clock."""
+        """Returns the latest time at which a leased volume copy's lease can expire, on the monotonic clock.
+
+        The lease counts from the last renewal, or from the election if that is later, since the previous leader may
+        have renewed it until then.
+        """
         renewed_s = self._renewed_s.get(copy.node_id, {}).get(copy.volume, -math.inf)
         return max(renewed_s, self._elected_s) + defaults.LEASE_MS / 1000
 
     def wait_s(self, copies: Iterable[VolumeCopy]) -> float:
-        """Returns the time until the leases and the margin have passed, unless they are renewed."""
+        """Returns the seconds until the leases of all these copies have expired and a safety margin has passed.
+
+        The result is 0 if that time is over. It assumes that no lease is renewed in the meantime.
+        """
         margin_s = defaults.LEASE_MARGIN_MS / 1000
         now_s = self._clock.monotonic_s()
         return max([0.0, *(self.ends_s(copy) + margin_s - now_s for copy in copies)])
 
     @asynccontextmanager
     async def end(self, volumes: Collection[str]) -> AsyncIterator[None]:
-        """Stops the renewals, and enters the block when no task that mounts a leased copy can answer any more.
+        """Stops renewing the leases of volumes for a failover, and enters the `with` block once they have expired.
 
-        The block must write a lock with `is_failover` before it switches. Renewals resume when both have ended.
+        By then, every task that mounts a leased copy is fenced. The block must write a volume lock with `is_failover`
+        before it switches to another copy. Renewals resume when the block has ended and that lock is gone.
 
         Raises:
             Unavailable: this manager has lost its leadership.
@@ -258,12 +309,14 @@ class Leases:
 
     @asynccontextmanager
     async def paused(self, what: str) -> AsyncIterator[None]:
-        """Lifts the fences of all nodes that are up during a block that takes the quorum away.
+        """Pauses all leases during a `with` block that deliberately takes the managers' quorum away.
 
-        Nothing records a pause, so the end of the block and any new leader both bring the leases back.
+        Before the block is entered, all nodes that are up lift their fences, so that volumes with `failover` keep
+        serving. The pause is not stored, so leases resume when the block ends or a new leader is elected. `what` is the
+        first part of the error message.
 
         Raises:
-            Unavailable: a node has not confirmed it.
+            Unavailable: a node has not confirmed in time that it has lifted its fences.
         """
         self._pauses += 1
         try:
@@ -275,7 +328,11 @@ class Leases:
             self._pauses -= 1
 
     async def daemon_exits(self, node_id: str) -> None:
-        """Lifts all fences if the quorum depends on a manager whose daemon is being stopped or restarted."""
+        """Pauses all leases if a manager's daemon is about to stop or restart, and the quorum depends on that manager.
+
+        The other nodes lift their fences, so that volumes with `failover` keep serving without a quorum. The pause
+        lasts for the duration of one lease.
+        """
         voters = self._voters()
         members = [MemberStatus(each.raft_id, votes=True, reachable=answers) for each, answers in voters.items()]
         is_counted = any(each.node_id == node_id and answers for each, answers in voters.items())
@@ -284,7 +341,10 @@ class Leases:
             await self._lift_all(but=node_id)
 
     async def _lift_all(self, *, but: str = "") -> list[str]:
-        """Returns the names of the nodes that have not lifted their fences in time."""
+        """Asks the nodes that may have fences, except `but`, to lift them, and waits for their confirmations.
+
+        Leases must already be paused. Returns the names of the nodes that have not confirmed in time.
+        """
         nodes = await self._store.read_in_thread("", partial(_nodes_with_fences, self._store)) - {but}
         self._unlifted |= nodes
         for node_id in nodes:

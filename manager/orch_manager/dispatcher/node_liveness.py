@@ -56,7 +56,7 @@ _ATTACH_POLL_S = 0.05
 
 
 class SessionRegistry:
-    """The agent sessions of this leader.
+    """Opens and closes the leader's sessions with agents, and marks nodes as ready or down.
 
     Args:
         store: the cluster state.
@@ -90,14 +90,18 @@ class SessionRegistry:
     # ---- leadership ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Serves agents until cancelled. Runs only on the leader."""
+        """Runs the dispatcher on the leader until cancelled: distributes assignments and marks silent nodes as down.
+
+        When it stops, it ends all sessions and tells their agents to reconnect.
+        """
         self.liveness.clear()
         self.traffic.clear()
         self._cluster_changed()
         states = {node.id: node.status.state for node in self.store.all(Node)}
         now_s = self.clock.monotonic_s()
         self.liveness.expect_first_heartbeats((key for key in states if states[key] != NODE_STATE_DOWN), now_s)
-        # A leader that restarts for its upgrade has announced that only to itself.
+        # A manager with an older version may be the previous leader, restarting for its upgrade. It announced that
+        # restart only to itself.
         for manager in self.store.find(Node, manages=True):
             version = manager.description.engine.version
             if version and is_newer(VERSION, version):
@@ -123,7 +127,11 @@ class SessionRegistry:
             session.end("this manager is no longer the leader", reconnect=True)
 
     async def wait_for_agents(self, node_id: str = "") -> None:
-        """Just after an election, waits for one ready node or all of them to attach, so that no call misses them."""
+        """Waits, just after an election, for the node `node_id` or by default all ready nodes to attach to this leader.
+
+        This keeps an API call from missing nodes that are still reconnecting. The wait is limited, and does not raise
+        if it expires.
+        """
         while self.is_leader and self.arrivals.is_waiting(self.clock.monotonic_s(), node_id):  # noqa: ASYNC110
             await asyncio.sleep(_ATTACH_POLL_S)
 
@@ -151,7 +159,10 @@ class SessionRegistry:
         self.distributor.resync()
 
     def _resync(self) -> None:
-        """Catches up after lost events or a reconcile error."""
+        """Rereads the heartbeat period and all nodes from the store, after lost store events or a reconcile error.
+
+        The sessions of removed nodes are ended, and every other agent is sent its `Node` object again.
+        """
         self._cluster_changed()
         for node_id in {*self.sessions, *self.liveness.awaited}:
             if self.store.get(Node, node_id) is None:
@@ -164,7 +175,10 @@ class SessionRegistry:
                 session.mark_heartbeat_ack()
 
     def _cluster_changed(self) -> None:
-        """Sends the heartbeat period. A node's deadline changes with its next message."""
+        """Reads the heartbeat period from the cluster's spec, and sends it to all agents if it has changed.
+
+        A node's deadline changes only with its next message.
+        """
         cluster = cluster_of(self.store)
         period_changed = self.liveness.set_period(
             cluster.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS
@@ -211,13 +225,16 @@ class SessionRegistry:
         detached_for_ms: int = 0,
         topic_digests: Sequence[str] = (),
     ) -> AgentSession:
-        """Opens a session for an agent and marks its node READY. It keeps the `running` tasks that have not moved.
+        """Opens a session for an agent, replacing any earlier session of its node, and marks the node READY.
+
+        `running` has the IDs of the tasks that the agent still runs. If the node was down, they are kept, unless their
+        replacements have moved to other nodes. `highest_term` is the highest leader's term that the agent has seen.
 
         Raises:
             Unavailable: this manager is not the leader.
             NotFound: the node is not in the cluster.
-            FailedPrecondition: the agent is too old, has seen a newer term, is a clone, or has another node's
-                data-path address.
+            FailedPrecondition: the agent is too old, has seen a newer term, is a clone, or has another node's data-path
+                address.
         """
         if not self.is_leader:
             raise Unavailable("cannot attach here", "this manager is not the leader", "attach to the leader")
@@ -235,10 +252,14 @@ class SessionRegistry:
             self.traffic.drop_node(node_id)
         self.record_heartbeat(node_id)
         if task_states.node_is_up(node):
-            running = ()  # If any of them is due to stop, an outage is not the reason.
+            running = ()  # The node was not down, so a task that is due to stop has another reason to, and is not kept.
 
         def write(transaction: Transaction) -> tuple[str, Sequence[str]]:
-            """Returns the node's conflict, if any, and the running tasks that need another write."""
+            """Marks the node ready and keeps its running tasks.
+
+            Returns the reason for a data-path address conflict or "", and the IDs of the tasks that need another
+            transaction.
+            """
             if conflict := write_ready(transaction, node_id, description, address):
                 return conflict, ()
             return "", keep_tasks(transaction, node_id, running)
@@ -270,7 +291,7 @@ class SessionRegistry:
         # Another stream of the node may have attached during the write.
         self._end_session(node_id, "the node has attached again", reconnect=False)
         self.sessions[node_id] = session
-        self.record_heartbeat(node_id)  # the write may have taken long
+        self.record_heartbeat(node_id)  # renew the deadline, because the write may have taken a long time
         self.arrivals.record(node_id, self.clock.monotonic_s(), detached_for_ms / 1000, self.liveness.spread_s)
         self.distributor.session_started(session)
         self._end_unless_leader(session)
@@ -302,7 +323,11 @@ class SessionRegistry:
             raise FailedPrecondition(f"cannot attach node {node_id}", why, advice)
 
     async def describe(self, session: AgentSession, description: NodeDescription | None = None) -> None:
-        """Stores a new description from an agent, or else the one that could not be stored earlier."""
+        """Stores the node description that an agent has sent.
+
+        If the external datastore cannot be written, the description is kept in the session. A later call without a
+        `description` retries it.
+        """
         unwritten, address = session.unwritten or (None, "")
         description = description or unwritten
         if description is None:
@@ -331,7 +356,11 @@ class SessionRegistry:
         self.distributor.session_closed(session)
 
     async def left(self, session: AgentSession, reason: NodeStopReason.ValueType) -> None:
-        """Handles an agent that is about to exit. With a reason, it has stopped all tasks and is down at once."""
+        """Handles an agent's announcement that it is about to exit.
+
+        With `NODE_STOP_REASON_NONE`, its tasks keep running and the leader expects a restart. With any other reason,
+        the agent has stopped all its tasks, and the node is marked down at once.
+        """
         if reason == NODE_STOP_REASON_NONE:
             session.expects_restart = True
             await self.leases.daemon_exits(session.node_id)
@@ -347,7 +376,11 @@ class SessionRegistry:
         self._deadline_changed()
 
     def record_heartbeat(self, node_id: str, *, is_answered: bool = True) -> None:
-        """Extends a node's deadline. Any message does, but only the answer to a heartbeat tells it the period."""
+        """Renews a node's heartbeat deadline after any message from its agent.
+
+        `is_answered` means that the agent gets an answer with the current heartbeat period. Only then may the deadline
+        also become shorter.
+        """
         record = self.liveness.record_heartbeat if is_answered else self.liveness.record_message
         record(node_id, self.clock.monotonic_s())
         self._deadline_changed()
@@ -391,10 +424,11 @@ class SessionRegistry:
             _log.warning("node.mark_down_failed", nodes=list(node_ids), error=error)
             for node_id in node_ids:
                 self.liveness.try_again(node_id, self.clock.monotonic_s())
-                if isinstance(error, ProposalOutcomeUnknown):  # it may be down now, which only a new session undoes
+                # The node may now be stored as down, and only a new session makes it ready again.
+                if isinstance(error, ProposalOutcomeUnknown):
                     self._end_session(node_id, why, reconnect=reconnect)
             return
-        # End the session even if a heartbeat arrived during the write: only a new one makes the node ready again.
+        # End the session even if a heartbeat arrived during the write: only a new session makes the node ready again.
         for node_id in down:
             self.arrivals.forget(node_id)
             _log.warning("node.down", node=node_id, reason=why)
@@ -402,7 +436,10 @@ class SessionRegistry:
 
 
 def _check_agent_version(node_id: str, description: NodeDescription) -> None:
-    """Refuses an agent that is too old, because it would ignore parts of its assignments, such as access rules."""
+    """Raises `FailedPrecondition` if an agent's protocol version is too old for this cluster.
+
+    Such an agent would ignore parts of its assignments, such as access rules.
+    """
     engine = description.engine
     if engine.version and engine.protocol_version < OLDEST_AGENT_PROTOCOL_VERSION:
         raise FailedPrecondition(
@@ -417,5 +454,5 @@ def _manager_address(node: StoreObject | None) -> str:
 
 
 def _concerns_node(old: Node, new: Node) -> bool:
-    """Returns whether the agent must be notified: its spec, role or certificate state has changed."""
+    """Returns whether an agent must be sent its changed `Node`: the spec, role or certificate state differs."""
     return old.spec != new.spec or old.role != new.role or old.certificate.state != new.certificate.state

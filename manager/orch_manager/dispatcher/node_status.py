@@ -1,4 +1,4 @@
-"""Writes what the leader knows of a node from its session: its description, and whether it is ready or down."""
+"""Stores what the leader learns about a node from its session: its description, and whether it is ready or down."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ from orch_rpc.errors import Denial
 
 
 def write_ready(transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
-    """Stores a node's description. If its data-path address is taken, marks it down and returns the reason."""
+    """Marks a node ready, stores its description and the address that it connects from, and returns an empty string.
+
+    If the node's data-path address belongs to another node, it marks the node down instead and returns the reason. An
+    empty `address` keeps the stored address.
+    """
     description = accepted_description(node_id, description)
     node = transaction.edit(Node, node_id)
     before = node.SerializeToString(deterministic=True)
@@ -62,7 +66,11 @@ def write_ready(transaction: Transaction, node_id: str, description: NodeDescrip
 
 
 def _reopen_volumes(transaction: Transaction, node_id: str) -> None:
-    """Tasks may start on a node that returns, so the snapshots of its shutdown are no longer the last word."""
+    """Clears `is_final` on the standbys of a node's volumes when the node returns.
+
+    Tasks may write to the volumes again, so the snapshots taken at the node's shutdown may no longer have the latest
+    data.
+    """
     for stored in transaction.find(VolumeCopy, node_id=node_id):
         if stored.standby.is_final:
             copy = transaction.edit(VolumeCopy, stored.id)
@@ -71,14 +79,21 @@ def _reopen_volumes(transaction: Transaction, node_id: str) -> None:
 
 
 def _accept_pressures(transaction: Transaction, description: NodeDescription) -> None:
-    """Records who may see the name of each consumer, whatever the node claims."""
+    """Sets the owning team of each volume or service that a node reports as a cause of disk or memory pressure.
+
+    The team decides who may see the name, so it comes from the store and not from the node's claim.
+    """
     for pressure in description.resource_pressures:
         for consumer in pressure.consumers:
             consumer.team = owner_by_name(transaction, Volume if consumer.kind == "volume" else Service, consumer.name)
 
 
 def _set_notice(node: Node, reported: str, key_notice: str) -> None:
-    """Notes which part of a node's description the leader has ignored, and audits that once."""
+    """Sets a node's status message to say which part of its description the leader has ignored, or clears the message.
+
+    That part is a WireGuard key of another node, or a changed host name. Each new notice is also written to the audit
+    log.
+    """
     notice = key_notice or rename_notice(node, reported)
     if notice and notice != node.status.message:
         if key_notice:
@@ -92,7 +107,10 @@ def _set_notice(node: Node, reported: str, key_notice: str) -> None:
 
 
 def write_down(transaction: Transaction, node_id: str, why: str, stop_reason: NodeStopReason.ValueType) -> None:
-    """Marks a node down. Without a `stop_reason`, it keeps the one that the node has reported."""
+    """Marks a node down, with `why` as its status message.
+
+    If `stop_reason` is `NODE_STOP_REASON_NONE`, the stop reason that the node reported earlier is kept.
+    """
     node = transaction.edit(Node, node_id)
     node.status.state = NODE_STATE_DOWN
     node.description.stop_reason = stop_reason or node.description.stop_reason

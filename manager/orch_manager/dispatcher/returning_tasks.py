@@ -1,7 +1,8 @@
 """Lets a node that was down keep the tasks that it still runs, unless their slots have moved to other nodes.
 
-This is the only case in which a desired state moves back. No agent sees that, because the node reports only tasks that
-it has not been told to stop, and gets its assignments afterwards. See docs/decisions/0057-ageing.md.
+This is the only case in which a task's desired state moves back, from SHUTDOWN to RUNNING. No agent sees that happen,
+because the node reports only tasks that it has not been told to stop, and gets its assignments afterwards. See
+docs/decisions/0057-ageing.md.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ _log = loggers.get("dispatcher")
 
 
 def keep_tasks(transaction: Transaction, node_id: str, task_ids: Sequence[str]) -> Sequence[str]:
-    """Cancels the replacement of a ready node's running tasks. Returns those that did not fit into the transaction."""
+    """Keeps the tasks that a node still runs when it returns from being down, and deletes their replacements.
+
+    A kept task's desired state goes back to RUNNING. A task is not kept if its replacement is on another node or
+    already under way. Returns the IDs that did not fit into the transaction, which the caller must pass again.
+    """
     node = transaction.get(Node, node_id)
     rest: Sequence[str] = ()
     for position, task_id in enumerate(task_ids):
@@ -41,7 +46,7 @@ def keep_tasks(transaction: Transaction, node_id: str, task_ids: Sequence[str]) 
             if any(other.running_since_unix_ms for other in successors):
                 _log.warning("task.ran_twice", task=task.id, service=task.service_name, slot=task.slot, node=node_id)
             continue
-        # One place is for the node itself.
+        # Room is needed for the successors, the task and the node's own record.
         if transaction.staged and not transaction.has_room(len(successors) + 2):
             rest = task_ids[position:]
             break
@@ -56,7 +61,7 @@ def keep_tasks(transaction: Transaction, node_id: str, task_ids: Sequence[str]) 
 
 
 def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
-    """Returns whether a task is due to stop, and the outage is the only reason left."""
+    """Returns whether a task is marked to shut down only because its node was down, and so may keep running."""
     if task.node_id != node.id or task.desired_state != task_states.SHUTDOWN or task_states.is_terminal(task):
         return False
     service = transaction.get(Service, task.service_id)
@@ -65,7 +70,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
     if is_standalone(service):
         is_current = is_current_run(task, service) and service.spec.standalone_state == task_states.RUNNING
     else:
-        # A paused update must not spread through the replacement.
+        # During a paused update, an old task is kept too. Otherwise the update would spread through its replacement.
         is_current = task.spec_version == serving_service(service).spec_version or service.update_status.state in PAUSED
         is_current |= has_canary(service) and task.spec_version == service.previous.spec_version
     context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
@@ -73,7 +78,10 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
 
 
 def _has_taken_over(successor: Task, node_id: str) -> bool:
-    """Returns whether a replacement is on another node or under way, so that it cannot simply be deleted."""
+    """Returns whether a replacement task is on a node other than `node_id`, or has got beyond ASSIGNED.
+
+    Such a replacement cannot simply be deleted in favour of the original task.
+    """
     return successor.node_id not in ("", node_id) or successor.status.state > task_states.ASSIGNED
 
 

@@ -1,4 +1,4 @@
-"""Decides how the nodes that serve routes reach a service's tasks."""
+"""Decides whether HTTP routes lead to a service's tasks, and through which network ingress nodes reach them."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ from orch_proto.objects_pb2 import Network, Service
 
 
 def takes_requests(service: Service | None) -> bool:
-    """Returns whether a route leads to a service's tasks, or did a moment ago."""
+    """Returns whether an HTTP route leads to a service's tasks, or did so recently that requests may be in flight."""
     if service is None:
         return False
     return bool(service.unrouted_at_unix_ms) or (not service.pending_delete and claims_route_to_tasks(service))
 
 
 def route_network(reader: StoreReader, network_ids: Iterable[str]) -> str:
-    """Returns the one of a task's networks through which routes reach it, or an empty string.
+    """Returns the ID of the network, among a task's `network_ids`, through which routes reach it, or an empty string.
 
-    It depends on nothing else, so a task keeps its connections while an update moves the service to other networks.
+    The choice depends only on the task's own networks, so a task keeps its connections while an update moves its
+    service to other networks.
     """
     return primary_network((reader.get(Network, network_id) for network_id in network_ids), for_routes=True)

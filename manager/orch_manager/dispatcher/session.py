@@ -23,7 +23,7 @@ _DRAINED_BATCH_ITEMS: Final = 1_000
 
 
 class AgentSession:
-    """The session of one attached agent.
+    """The leader's state for one attached agent: its outgoing messages, its assignments and the calls that it owes.
 
     Args:
         session_id: unique to each stream.
@@ -36,25 +36,26 @@ class AgentSession:
         self.node_id = node_id
         self.assignments = assignments
         self.origin = Origin()
-        #: Whether the daemon has said that it exits and leaves its tasks running.
+        #: Whether the node's daemon has announced that it will exit and leave its tasks running.
         self.expects_restart = False
         self.wake = asyncio.Event()
         self.assignments_dirty = False
-        #: The status batch whose acknowledgement waits for the next assignment set, or 0.
+        #: The number of the status batch that will be acknowledged with the next assignment set, or 0.
         self.batch_to_acknowledge = 0
         self.heartbeat_ack_dirty = False
-        #: The description and address that could not be stored in full. Each heartbeat tries again.
+        #: The node's description and source address, if writing them to the datastore failed. Each heartbeat retries
+        #: the write.
         self.unwritten: tuple[NodeDescription, str] | None = None
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
         self.has_ended = asyncio.Event()
         self.is_closed = asyncio.Event()
-        #: The drained tasks that the agent has not been notified of yet, by `TrafficDrained.at_once`.
+        #: The IDs of the drained tasks that the agent has not been told about yet, grouped by `TrafficDrained.at_once`.
         self._drained: dict[bool, dict[str, None]] = {}
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}
 
     def send(self, message: ManagerMessage) -> None:
-        """Queues a message, or closes the session if the queue is full."""
+        """Queues a message for the agent, or ends the session if the queue is full."""
         if len(self._outbox) >= _OUTBOX_MESSAGES:
             self.end("the agent is not reading its messages", reconnect=True)
             return
@@ -62,42 +63,48 @@ class AgentSession:
         self.wake.set()
 
     def has_unsent_answer(self) -> bool:
-        """Returns whether the answer to a request for leases is still queued."""
+        """Returns whether the answer to one of the agent's lease requests is still waiting in the outgoing queue."""
         return any(message.HasField("leases") and not message.leases.is_prompt for message in self._outbox)
 
     def end(self, reason: str, *, reconnect: bool) -> None:
-        """Closes the stream after sending the reason to the agent."""
+        """Ends the session: the sender tells the agent the reason and whether to reconnect, and then closes the stream.
+
+        If this is called several times, the first reason is used.
+        """
         if self.end_reason is None:
             self.end_reason = SessionEnd(reason=reason, reconnect=reconnect)
         self.has_ended.set()
         self.wake.set()
 
     def mark_assignments(self) -> None:
-        """Wakes the sender to check for changed assignments."""
+        """Wakes the session's sender to send the agent any assignments that have changed."""
         self.assignments_dirty = True
         self.wake.set()
 
     def mark_heartbeat_ack(self) -> None:
-        """Wakes the sender to send the heartbeat period and the list of managers before the next heartbeat.
+        """Wakes the sender to send the agent the heartbeat period and the list of managers straight away.
 
-        A change to either cannot wait. An agent that keeps a longer period misses its deadline, and one with an old
-        list may know no other manager when the leader dies.
+        A change to either cannot wait for the next heartbeat. An agent that keeps a longer period misses its deadline,
+        and an agent with an old list may know no other manager when the leader dies.
         """
         self.heartbeat_ack_dirty = True
         self.wake.set()
 
     def refuse_tasks(self, task_ids: Iterable[str]) -> None:
-        """Instructs the agent to remove replacement tasks that the leader has rejected."""
+        """Tells the agent to remove replacement tasks that it created while offline, and the leader rejected."""
         for task_id in task_ids:
             self.assignments.refuse(task_id)
             self.mark_assignments()
 
     def note_drained(self, task_id: str, *, at_once: bool) -> None:
-        """Tells the agent that a task may stop, when the sender next wakes."""
+        """Queues a notice to the agent that a task gets no new connections any more, and so may stop.
+
+        With `at_once`, the agent does not wait for open connections either. This does not wake the sender.
+        """
         self._drained.setdefault(at_once, {})[task_id] = None
 
     def take_outbox(self) -> list[ManagerMessage]:
-        """Removes and returns the queued messages."""
+        """Removes and returns the messages queued for the agent, followed by the notices about drained tasks."""
         messages = list(self._outbox)
         self._outbox.clear()
         while self._drained:
@@ -130,13 +137,16 @@ class AgentSession:
             self._calls.pop(call.call_id, None)
 
     def set_result(self, result: NodeCallResult) -> None:
-        """Completes a pending call. Late results are dropped."""
+        """Passes the agent's result to the `call` that waits for it.
+
+        A result that arrives after the timeout is dropped.
+        """
         response = self._calls.get(result.call_id)
         if response is not None and not response.done():
             response.set_result(result)
 
     def closed(self) -> None:
-        """Fails all pending calls after the stream has closed."""
+        """Marks the session as closed, and fails all pending calls to the agent with `Unavailable`."""
         self.is_closed.set()
         for response in self._calls.values():
             if not response.done():
@@ -147,6 +157,6 @@ class AgentSession:
 
 
 def ended_error(session: AgentSession) -> Cancelled:
-    """Returns the error that a stream's workers raise to close it."""
+    """Returns the `Cancelled` error that the sender raises to close an ended session's stream, with the reason."""
     reason = session.end_reason.reason if session.end_reason is not None else "closed"
     return Cancelled(f"session of node {session.node_id} ended", reason)

@@ -1,8 +1,8 @@
-"""Finds the port and protocol with which the tasks of each revision answer a service's routes and published ports.
+"""Finds the port and protocol on which the tasks of each revision serve a service's routes and published ports.
 
-During a release, tasks of several revisions run side by side, and each may listen on other ports. A route or port leads
-to the revisions that declare it. While none of those serves, it leads to the others that are known to listen on its
-port.
+During a release, tasks of several revisions run side by side, and each revision may listen on different ports. A route
+or published port leads to the revisions that declare it. While none of those revisions is serving, it leads to the
+other revisions that are known to listen on its target port.
 """
 
 from __future__ import annotations
@@ -21,20 +21,23 @@ from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, EndpointS
 
 
 class _Target(NamedTuple):
-    """Where a task listens."""
+    """The transport protocol and the container port on which a task listens."""
 
     protocol: int
     port: int
 
 
-#: By the name of the route or port.
+#: The target of each route and published port, by its `route_name` or `port_name`.
 _Targets = dict[str, _Target]
 
 
 def add_targets(
     reader: StoreReader, service: Service, header: ServiceEndpoints, spec_versions: set[int], serving: Collection[int]
 ) -> None:
-    """Fills in `header.targets`, given the revisions of the service's tasks, and of those that get traffic."""
+    """Records in `header.targets` how each revision's target ports and protocols differ from the service's own.
+
+    `spec_versions` are the revisions that have tasks, and `serving` are the revisions with tasks that get traffic.
+    """
     is_uniform = spec_versions <= {service.spec_version} and not service.routes_and_ports
     if is_uniform or is_job(service) or is_standalone(service):
         return
@@ -51,7 +54,8 @@ def add_targets(
     exclusive = {name for spec_version in serving for name in own[spec_version]}
     exclusive.update(port_name(port) for port in header.ports if port.mode == PUBLISH_MODE_HOST)
     moving = [each for each in service.routes_and_ports if each.is_moving]
-    # An old service may have no task left that declares the route or port, and nothing else could answer.
+    # While a route or port moves to a new service, the old service may have no task left that declares it. Nothing else
+    # could answer, so its remaining tasks are used.
     last_resort = _targets(routes_among(moving), ports_among(moving))
     for spec_version, spec in specs.items():
         guessed = last_resort | _by_analogy(usual, own[spec_version])
@@ -72,7 +76,12 @@ def _targets(routes: Iterable[Route], ports: Iterable[PortConfig]) -> _Targets:
 
 
 def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:
-    """Returns a revision's targets for routes and ports that it lacks. Each follows the others that have its port."""
+    """Infers the container ports on which a revision can serve routes and published ports that it does not declare.
+
+    `usual` has the service's current targets, and `own` has the targets that the revision declares. A route or port
+    gets the revision's target of another route or port that has the same usual target. Failing that, it keeps its usual
+    target if the revision listens there, and is otherwise left out.
+    """
     known = {target: target for target in own.values()} | {usual[name]: own[name] for name in own if name in usual}
     return {name: known[target] for name, target in usual.items() if target in known}
 
@@ -80,7 +89,11 @@ def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:
 def _other_protocols(
     routes: Iterable[Route], spec: EndpointSpec, found: _Targets
 ) -> dict[str, RouteProtocol.ValueType]:
-    """Returns a revision's protocols where they differ. A route that it lacks follows the others that have its port."""
+    """Returns the application protocols in which a revision differs from the service's `routes`, by route name.
+
+    `spec` is the revision's endpoint spec. For a route that the revision does not declare, the protocol is taken from
+    the revision's other routes to the same port.
+    """
     by_name = {route_name(route): route.protocol for route in spec.routes if route.port}
     by_port: dict[int, set[RouteProtocol.ValueType]] = {}
     for route in spec.routes:
@@ -96,9 +109,10 @@ def _other_protocols(
 
 
 def _endpoint_spec(reader: StoreReader, service: Service, spec_version: int) -> EndpointSpec:
-    """Returns the endpoint of a `spec_version`.
+    """Returns the routes and ports that the revision `spec_version` of a service declares.
 
-    A stored revision comes first, because a task misses changes in place.
+    The service's current and previous specs are preferred to the copy in a task, because a task does not get changes
+    that are made in place.
     """
     for revision in (service, service.previous):
         if revision.spec_version == spec_version:

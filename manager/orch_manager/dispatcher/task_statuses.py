@@ -1,7 +1,7 @@
 """Validates and stores task statuses. A node may report only its own tasks, and states only move forward.
 
-An agent without a leader may replace tasks on its own. The leader adopts such a replacement unless another task is
-running in the slot. It builds the new task from its own copy of the replaced one.
+An agent that cannot reach a leader may replace its ended tasks itself. The leader later adopts such a replacement,
+unless another task is running in the slot. It builds the new task from its own copy of the replaced task.
 """
 
 from __future__ import annotations
@@ -34,12 +34,15 @@ from orch_rpc.batching import by_size
 
 _NODE_STATES: Final = frozenset(state for state in TaskState.values() if state >= task_states.ASSIGNED)
 _REASONS: Final = frozenset(FailureReason.values())
-#: The most statuses in one write, which runs on the event loop.
+#: The most statuses in one transaction. The limit is needed because the transaction runs on the event loop.
 _STATUSES_PER_WRITE: Final = 50
 
 
 def to_leader_time(batch: StatusBatch, now_ms: int) -> None:
-    """Converts the times in a batch that has just arrived from the node's clock to the leader's."""
+    """Converts the timestamps in a newly received status batch from the node's clock to the leader's, in place.
+
+    A clock skew within `CLOCK_TOLERANCE_MS` is left uncorrected.
+    """
     offset_ms = now_ms - batch.sent_at_unix_ms
     if not batch.sent_at_unix_ms or abs(offset_ms) <= defaults.CLOCK_TOLERANCE_MS:
         return
@@ -61,7 +64,7 @@ def _convert_times(status: TaskStatus, convert: Callable[[int], int]) -> None:
 
 
 def _shorten_status(task: Task) -> None:
-    """Keeps a node from filling the store with the statuses of its tasks."""
+    """Truncates the texts and lists in a task's reported status, so that a node cannot fill the store with statuses."""
     status = task.status
     if status.ports:
         del status.ports[len(task.endpoint.ports) :]
@@ -77,7 +80,10 @@ def _shorten_status(task: Task) -> None:
 
 
 def drop_reason(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
-    """Returns why a status is dropped, as a metric label, or an empty string if it is accepted."""
+    """Returns why a node's status update for a task must be dropped, or an empty string if it is accepted.
+
+    The reason is used as a metric label.
+    """
     if task is None:
         return "unknown task"
     if task.node_id != node_id:
@@ -94,7 +100,7 @@ def drop_reason(task: Task | None, update: TaskStatusUpdate, node_id: str) -> st
 
 
 def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUpdate]) -> Counter[str]:
-    """Writes the statuses in order, and returns the number of dropped statuses by reason."""
+    """Stores a node's valid task status updates in order, and returns the number of dropped updates by reason."""
     dropped: Counter[str] = Counter()
     started = []
     for update in updates:
@@ -116,7 +122,11 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
 
 
 def _with_status(transaction: Transaction, old: Task, reported: TaskStatus) -> Task:
-    """Returns a copy of a task with what can be trusted of its node's report."""
+    """Returns a copy of a task with the status that its node has reported, after sanitising that status.
+
+    Texts are truncated, timestamps are clamped, and the output of an ended task is moved to the transaction for its
+    event.
+    """
     task = copy_of(old)
     status, before = task.status, old.status
     status.CopyFrom(reported)
@@ -140,9 +150,10 @@ def _with_status(transaction: Transaction, old: Task, reported: TaskStatus) -> T
 
 
 def adoption_problem(transaction: Transaction, node_id: str, replacement: Replacement, *, has_just_ended: bool) -> str:
-    """Returns why an agent's replacement task cannot be adopted, or an empty string.
+    """Returns why the leader cannot adopt a replacement task that an agent created while offline, or "" if it can.
 
-    If the replaced task `has_just_ended`, in this transaction, nothing can have taken its addresses.
+    `has_just_ended` means that the replaced task ended in this transaction. No other task can have taken its addresses
+    then, so they are not checked.
     """
     task_id = replacement.task_id
     is_valid = len(task_id) == ID_LENGTH and task_id.isascii() and task_id.isalnum()
@@ -159,7 +170,7 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
     if old.target_task_id and not _may_be_target(transaction, old, replacement.target_task_id):
         return "the task whose network it shares is not in its pod"
     slot_problem = ""
-    if not task_states.should_run(old):  # the leader has given up the task too
+    if not task_states.should_run(old):  # the leader, too, has decided to replace or stop the task
         slot_problem = _slot_problem(transaction, old)
         if not slot_problem and not has_just_ended:
             slot_problem = _address_problem(transaction, old)
@@ -168,7 +179,11 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
 
 
 def _may_be_target(transaction: Transaction, old: Task, task_id: str) -> bool:
-    """Returns whether a sidecar's replacement may name this task. An unknown one may be later in the same report."""
+    """Returns whether the replacement of the sidecar task `old` may join the network namespace of task `task_id`.
+
+    That task must belong to the sidecar's target service, on the same node and in the same slot. An unknown ID is
+    accepted, because the task may come later in the same report.
+    """
     if (target := transaction.get(Task, task_id)) is None:
         return bool(task_id)
     return (target.node_id, target.service_name, target.slot) == (old.node_id, sidecar_target(old.spec), old.slot)
@@ -189,7 +204,10 @@ def _resource_problem(transaction: Transaction, old: Task) -> str:
 
 
 def _slot_problem(transaction: Transaction, old: Task) -> str:
-    """Returns why a node cannot reclaim a slot that the leader has also refilled, or an empty string."""
+    """Returns why an agent's replacement cannot take the slot of `old`, or an empty string if it can.
+
+    This applies when the leader has also given up on `old`, and may have put its own replacement in the slot.
+    """
     node = transaction.get(Node, old.node_id)
     if node is None or (node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(old)):
         return "its node is drained"
@@ -217,7 +235,7 @@ def _addresses_of(task: Task) -> set[tuple[str, str]]:
 
 
 def _competing_tasks(transaction: Transaction, old: Task) -> list[Task]:
-    """Returns the other live tasks in a task's slot."""
+    """Returns the other tasks in the slot of `old` that are meant to run."""
     return [
         task
         for task in transaction.find(Task, slot=(old.service_id, slot_of(old)))
@@ -227,14 +245,21 @@ def _competing_tasks(transaction: Transaction, old: Task) -> list[Task]:
 
 @dataclass(slots=True)
 class ReportResult:
-    """The result of a report: dropped statuses by reason, and the tasks that the agent must stop."""
+    """The outcome of storing a node's status report.
+
+    `dropped` counts the dropped statuses by reason. `refused` has the IDs of the agent's replacement tasks that were
+    not adopted, and that the agent must stop.
+    """
 
     dropped: Counter[str] = field(default_factory=Counter)
     refused: list[str] = field(default_factory=list)
 
 
 class _ReportItem(NamedTuple):
-    """What must be written in one transaction."""
+    """The smallest unit of a status report: a status update, or a replacement with the replaced task's last status.
+
+    An item is never split across transactions.
+    """
 
     replacement: Replacement | None
     update: TaskStatusUpdate | None
@@ -244,9 +269,10 @@ class _ReportItem(NamedTuple):
 def split(
     store: Store, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
 ) -> Iterator[tuple[list[Replacement], list[TaskStatusUpdate]]]:
-    """Splits a report into parts for `apply_report`, by the number and size of the tasks that each part rewrites.
+    """Splits a node's status report into (replacements, updates) parts that each fit into one transaction.
 
-    A replacement stays with the status of the task that it replaces, and comes before its own status.
+    Parts are limited by the number and size of the tasks that `apply_report` rewrites. A replacement stays with the
+    status of the task that it replaces, and comes before its own status.
     """
     latest = {update.task_id: update for update in updates}
     new_sizes: dict[str, int] = {}
@@ -274,9 +300,10 @@ def apply_report(
     replacements: Sequence[Replacement],
     updates: Sequence[TaskStatusUpdate],
 ) -> ReportResult:
-    """Writes statuses and adopts the agent's replacements in order, since each may replace the previous one.
+    """Stores a node's task statuses, and adopts the replacement tasks that its agent created while offline.
 
-    A task's final status is written before its replacement, which inherits its addresses.
+    Replacements are adopted in order, since each may replace the previous replacement. A task's final status is written
+    before its replacement, which inherits the task's addresses.
     """
     taken = ReportResult()
     latest = {update.task_id: update for update in updates}
@@ -307,7 +334,7 @@ def apply_report(
 
 
 def _withdraw(transaction: Transaction, rivals: Iterable[Task]) -> None:
-    """Shuts down the leader's own replacements, which are not running yet."""
+    """Shuts down the leader's own replacement tasks, which are not running yet, in favour of an agent's replacement."""
     for rival in rivals:
         edited = transaction.edit(Task, rival.id)
         edited.desired_state = task_states.SHUTDOWN

@@ -1,4 +1,4 @@
-"""The shared logs from which nodes learn endpoints, and the index of who needs what."""
+"""Topics, the versioned streams of service endpoints that nodes subscribe to, and the index of subscriptions."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ from orch_manager.dispatcher.endpoints import Row
 from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, RowNode, ServiceEndpoints
 from orch_rpc.batching import by_size
 
-#: A log is kept to about twice the size of a snapshot, beyond which the snapshot serves a slow node better.
+#: Sets the size limit of a topic's change log, which is about twice the size of a snapshot. A node that is further
+#: behind is better served by a snapshot.
 _LOG_BYTES_PER_ENTRY: Final = 64
 _SHORTEST_LOG_BYTES: Final = 16 * 1024
-#: The nodes that attach together all need the same renumbering, so few are kept.
+#: How many results of `Topic._renumbering` are cached. Nodes that attach together all need the same result, so a few
+#: are enough.
 _RENUMBERINGS: Final = 4
 _DIGEST_BYTES: Final = 15
 _compress: Final = zstandard.ZstdCompressor(level=1).compress
 
 
 class _Encoded(NamedTuple):
-    """The compressed messages that bring a node to a version."""
+    """A snapshot or change of a topic, as compressed messages (frames) that bring a node to `version`."""
 
     version: int
     frames: list[bytes]
-    #: They follow `frames` in the same assignment set, and replace headers with their protected forms.
+    #: Extra frames for the nodes that enforce access rules. They follow `frames` in the same assignment set, and
+    #: replace service headers with the forms that include protected routes.
     protected_frames: list[bytes]
 
     @property
@@ -38,18 +41,21 @@ class _Encoded(NamedTuple):
 
 
 class Audiences:
-    """The nodes that have an interest in each thing. A detached node keeps its interests until it is forgotten."""
+    """A two-way index of subscriptions: which nodes have an interest in which network, object or group of services.
+
+    A detached node keeps its interests until `forget` is called.
+    """
 
     def __init__(self) -> None:
         self._nodes: dict[Hashable, set[str]] = {}
         self._interests: dict[str, set[Hashable]] = {}
 
     def of(self, interests: Iterable[Hashable]) -> set[str]:
-        """Returns the nodes that have any of these interests."""
+        """Returns the IDs of the nodes that subscribe to any of these interests."""
         return set().union(*(self._nodes.get(interest, ()) for interest in interests))
 
     def note(self, node_id: str, interest: Hashable, *, has: bool) -> None:
-        """Records whether a node has an interest."""
+        """Subscribes a node to an interest, such as a network ID, or unsubscribes it if `has` is false."""
         if has:
             self._nodes.setdefault(interest, set()).add(node_id)
             self._interests.setdefault(node_id, set()).add(interest)
@@ -60,52 +66,61 @@ class Audiences:
                 del self._nodes[interest]
 
     def forget(self, node_id: str) -> None:
-        """Drops all interests of a node."""
+        """Removes all of a node's subscriptions."""
         for interest in list(self._interests.get(node_id, ())):
             self.note(node_id, interest, has=False)
         self._interests.pop(node_id, None)
 
 
 class Topic:
-    """What one audience must know, as a snapshot and a bounded log of changes. Each is encoded once for all nodes.
+    """A versioned set of service endpoints, or of overlay peers, that a group of nodes subscribes to.
+
+    A topic keeps a snapshot and a bounded log of changes. Each is encoded once for all subscribers.
 
     Args:
-        number: identifies the topic in this term.
-        audience: a node follows the topic if it has any of these interests.
+        number: identifies the topic during this leader's term.
+        audience: a node subscribes to the topic if it has any of these interests, such as a network ID.
     """
 
     def __init__(self, number: int, audience: frozenset[str]) -> None:
         self.number = number
         self.audience = audience
         self.version = 0
-        #: The services in the topic, and those of them for which its followers need the table of peers.
+        #: The IDs of the services in the topic. `need_peers` has the services for which subscribers also need the table
+        #: of peers.
         self.service_ids: set[str] = set()
         self.need_peers: set[str] = set()
-        #: Each entry is an encoded `EndpointBatch`. Protobuf merges concatenated messages, so together they are one.
+        #: The topic's current contents, each entry an encoded `EndpointBatch`. Protobuf merges concatenated messages,
+        #: so the joined entries form one batch.
         self._entries: dict[Hashable, bytes] = {}
-        #: The handles of rows by service, task and network, and of nodes by ID and address.
+        #: The handles (short numeric IDs) of rows by (service, task, network), and of nodes by (ID, address).
         self._handles: dict[tuple[str, str, str], int] = {}
         self._node_handles: dict[tuple[str, str], int] = {}
         self._next_handle = count(1)
         self._rows_on: Counter[tuple[str, str]] = Counter()
-        #: The changes for the next version: new entries, and the rest.
+        #: The uncommitted changes: new entries in `_added`, and removals and state changes in `_changes`.
         self._added: list[bytes] = []
         self._changes = EndpointBatch()
-        #: The entries that only nodes which apply access rules get, by service ID, and those that the next version has.
+        #: The encoded headers that only nodes which enforce access rules receive, by service ID. `_added_protected` has
+        #: those that are not committed yet.
         self._protected: dict[str, bytes] = {}
         self._added_protected: dict[str, bytes] = {}
-        #: The log leads from `_log_start` to the current version.
+        #: The changes that lead from version `_log_start` to the current version.
         self._log: deque[_Encoded] = deque()
         self._log_start = self._log_bytes = 0
         self._snapshot: _Encoded | None = None
         self._snapshot_credit_bytes = 0
         #: The sum of the hashes of all rows and peers, which does not depend on the order of their changes.
         self._hash_sum = 0
-        #: Snapshots for the nodes that have the same rows and peers from an earlier session, by digest.
+        #: Cached results of `_renumbering` by digest, for nodes that still have the same rows and peers from an earlier
+        #: session.
         self._renumberings: dict[str, _Encoded] = {}
 
     def set_header(self, header: ServiceEndpoints, protected: ServiceEndpoints | None = None) -> None:
-        """Adds a service, or changes all but its rows. Nodes that apply access rules get `protected`, if given."""
+        """Adds a service to the topic, or replaces its header, which is everything except its tasks' endpoint rows.
+
+        Nodes that enforce access rules receive `protected` instead, if it is given.
+        """
         service_id = header.service_id
         self.service_ids.add(service_id)
         self._add(service_id, EndpointBatch(services=[header]))
@@ -120,7 +135,7 @@ class Topic:
         self._added_protected.pop(service_id, None)
 
     def remove_service(self, service_id: str, rows: Iterable[Row]) -> None:
-        """Removes a service with its rows."""
+        """Removes a service from the topic, together with `rows`, which must be all of its endpoint rows."""
         for row in rows:
             self._remove_row(row)
         del self._entries[service_id]
@@ -130,14 +145,19 @@ class Topic:
         self._changes.removed_services.append(service_id)
 
     def set_row(self, old: Row | None, new: Row | None) -> None:
-        """Adds, changes or removes a row. If only its state changes, nodes get only its handle."""
+        """Adds, replaces or removes an endpoint row in the topic.
+
+        `old` is None to add a row, and `new` is None to remove it.
+
+        If only the row's state changes, nodes receive just the row's numeric handle and the new state.
+        """
         if old and new and old._replace(state=new.state) == new:
             handle = self._handles[new.key]
             self._hash_sum += _hash(new) - _hash(old)
             self._entries[handle] = self._row_entry(handle, new).SerializeToString()
             self._changes.states[handle] = new.state
             return
-        if new:  # before the removal, so that a node whose only row is replaced keeps its handle
+        if new:  # count the new row first, so that a node whose only row is replaced keeps its handle
             self._rows_on[new.node] += 1
             if new.node not in self._node_handles:
                 handle = self._node_handles[new.node] = next(self._next_handle)
@@ -151,7 +171,7 @@ class Topic:
             self._add(handle, self._row_entry(handle, new))
 
     def set_peer(self, address: str, key: bytes | None) -> None:
-        """Adds, changes or removes a data-path address."""
+        """Sets the WireGuard key of the overlay peer at a data-path address, or removes the peer if `key` is None."""
         entry = EndpointBatch(peers={address: key or b""})
         before = self._entries.get(address)
         if key is None and before:
@@ -184,7 +204,7 @@ class Topic:
         return handle
 
     def commit(self) -> bool:
-        """Turns the changes into a new version. Returns whether there were any."""
+        """Commits the pending changes as a new version of the topic, and returns whether there were any."""
         changes, self._changes = self._changes.SerializeToString(), EndpointBatch()
         if not self._added and not changes:
             return False
@@ -205,12 +225,15 @@ class Topic:
     def since(
         self, version: int | None, *, with_access_rules: bool = False, digests: Collection[str] = ()
     ) -> list[bytes]:
-        """Returns the frames that bring a node from a version, or from nothing, to the current one.
+        """Returns the compressed messages that bring a node from `version` to the topic's current version.
+
+        They start with a snapshot if the node has no version, or is further behind than the change log reaches.
 
         Args:
-            version: the last one that the node has got in this session.
-            with_access_rules: whether it applies access rules.
-            digests: those of the topics that it has from an earlier session.
+            version: the last version that the node has received in this session, or None.
+            with_access_rules: whether the node enforces access rules, and so receives protected routes.
+            digests: the digests of the topics that the node still has from an earlier session. If one matches, the rows
+                are not sent again.
         """
         steps: list[_Encoded] = []
         if version is None or version < self._log_start:
@@ -227,15 +250,16 @@ class Topic:
     def _full_snapshot(self) -> _Encoded:
         if self._snapshot is None:
             self._snapshot = self._encode(self._entries.values(), self._protected, after=None)
-            # It is reused until the log that must follow it has a quarter of its size.
+            # The snapshot is reused until the changes that must be sent after it reach a quarter of its size.
             self._snapshot_credit_bytes = self._snapshot.size_bytes // 4
         return self._snapshot
 
     def _renumbering(self, digests: Collection[str]) -> _Encoded | None:
-        """Returns a snapshot without rows and peers, if a node has those of this version or of a recent one.
+        """Returns a short snapshot for a reconnecting node that already has the topic's rows and peers, or else None.
 
-        The first node that reaches a new leader usually has the current ones. It leaves the result for all others,
-        whatever changes until they arrive.
+        The snapshot has only the service headers and the rows' new handles. It applies if one of the node's `digests`
+        matches the current version or a cached recent version. The first node that reaches a new leader usually has the
+        current rows. The result is then cached for all other nodes, whatever changes before they arrive.
         """
         for digest, encoded in self._renumberings.items():
             if digest in digests and encoded.version >= self._log_start:
@@ -253,7 +277,7 @@ class Topic:
         return self._renumberings[digest]
 
     def _digest(self) -> str:
-        """It is short, because every batch has it."""
+        """Returns a digest of the topic's current rows and peers. It is short, because every batch includes it."""
         return base64.b64encode(hashlib.sha256(b"%x" % self._hash_sum).digest()[:_DIGEST_BYTES]).decode()
 
     def _encode(self, entries: Iterable[bytes], protected: dict[str, bytes], *, after: int | None) -> _Encoded:

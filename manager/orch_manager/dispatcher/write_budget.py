@@ -19,18 +19,22 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
 
-#: The fixed cost of a commit or a new task.
+#: The fixed cost that is charged for a commit or a new task, in addition to its size.
 _WRITE_BYTES: Final = 16 * 1024
-#: A description costs more: it wakes the scheduler, is logged, and can concern every other node.
+#: The fixed cost of a node description. It is higher, because a description wakes the scheduler, is logged, and can
+#: affect every other node.
 _DESCRIPTION_BYTES: Final = 16 * _WRITE_BYTES
 _REPORTS_PER_ITERATION: Final = 16
 
 
 class WriteBudget:
-    """The write budgets of all nodes. They outlive sessions, so a node cannot reset its budget by reconnecting."""
+    """Rate-limits the store writes that each node causes, in bytes, by delaying the node's reports.
+
+    The budgets outlive sessions, so a node cannot reset its budget by reconnecting.
+    """
 
     def __init__(self, store: Store, clock: Clock) -> None:
-        #: Shared by the status reports of all nodes.
+        #: Limits how many status reports, of all nodes together, are started in one iteration of the event loop.
         self.report_limit = IterationLimit(_REPORTS_PER_ITERATION)
         self._store = store
         self._clock = clock
@@ -38,17 +42,23 @@ class WriteBudget:
         self._reports = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, 0)
 
     async def admit_description(self, node_id: str, description: NodeDescription) -> None:
-        """Waits until a node may write its description."""
+        """Waits until a node's rate limit allows its description to be stored, and charges the cost."""
         await self._spend(node_id, "descriptions", _DESCRIPTION_BYTES + description.ByteSize())
 
     async def admit_volume_writes(self, node_id: str) -> None:
-        """Waits until a node may have the records of its volumes changed, by a report of fences or by its shutdown."""
+        """Waits until a node's rate limit allows a write to the records of its volumes, and charges the cost.
+
+        A node causes such writes when it reports changed fences, and when it shuts down.
+        """
         await self._spend(node_id, "reports about volumes", _DESCRIPTION_BYTES)
 
     async def admit_statuses(
         self, node_id: str, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
     ) -> None:
-        """Waits until a node may write statuses. Advancing a task is free, because a task has few states."""
+        """Waits until a node's rate limit allows its status report to be stored, and charges the cost.
+
+        An update that advances a task's state is free, because a task has only a few states.
+        """
         cost = sum(_WRITE_BYTES + self._store.size_of(Task, replacement.replaces) for replacement in replacements)
         for update in updates:
             task = self._store.get(Task, update.task_id)

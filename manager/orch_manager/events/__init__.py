@@ -1,1 +1,1 @@
-"""The events of the cluster: derived from the log by every manager, stored, and read."""
+"""The cluster's event history. Every manager derives events from the replicated log, stores them and serves them."""

@@ -1,4 +1,7 @@
-"""Derives the events of backups. Those of a volume belong to it, and all others to the cluster."""
+"""Derives cluster events about backups from store changes.
+
+An event about a volume's backup is attributed to that volume, and every other event to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_VOLUME
 
 
 def backup_events(cluster: Cluster, transaction: StoreChanges, change: Event) -> list[ClusterEvent]:
-    """Returns what a change to a record, the target or the cluster says about backups."""
+    """Returns the backup events for a change to a `BackupRecord`, the `BackupSettings` or the `Cluster`."""
     events = list(_bare_events(change))
     for event in events:
         event.timestamp_unix_ms = transaction.proposed_at_unix_ms
@@ -30,7 +33,8 @@ def backup_events(cluster: Cluster, transaction: StoreChanges, change: Event) ->
             event.kind = OBJECT_KIND_CLUSTER
             event.object_id = cluster.id
             event.object_name = cluster.spec.annotations.name
-            # Every team sees the cluster's events, and a failure may name another team's image.
+            # The failure's text is left out, because every team sees the cluster's events, and it may name another
+            # team's image.
             event.reason = subject_of(change.object_id) if change.kind is BackupRecord else ""
     return events
 

@@ -1,9 +1,10 @@
-"""A manager's events in SQLite. All methods block, and only one thread may call them.
+"""Stores a manager's cluster events in SQLite. All methods block, and only one thread may call them.
 
-New events go to the table `recent` in memory, and `save` moves them to the file. A full disk therefore does not stop
-new events from being read. The file also holds the last log index that it covers, so replayed entries are skipped.
+New events go to the in-memory table `recent`, and `save` moves them to the file. A full disk therefore does not stop
+new events from being read. The file also records the last log index that it covers, so replayed log entries are
+skipped.
 
-In the queries, a plus sign before a column keeps SQLite from using that column's index instead of a better one.
+In the queries, a plus sign before a column keeps SQLite from using that column's index instead of a better index.
 """
 
 from __future__ import annotations
@@ -33,10 +34,11 @@ from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE, OBJECT_K
 from orch_support import loggers
 
 _log = loggers.get("events")
-#: The tiers of the events above the level of details.
+#: The retention tiers of all events that are more important than details.
 NOTABLE_TIERS: Final = (control.EVENT_TIER_TASK_FAILURES, control.EVENT_TIER_CHANGES)
 ALL_TIERS: Final = (control.EVENT_TIER_DETAILS, *NOTABLE_TIERS)
-#: Starts the `owner` of a team's events. No name has a space, so the administrators' events never get that owner.
+#: The prefix of the `owner` column for a team's events. No name contains a space, so the administrators' events never
+#: get such an owner.
 TEAM_BUDGET: Final = "team "
 #: `swarm` is the object's kind if Docker's clients see the event, and otherwise 0. `data` is the encrypted event.
 _COLUMNS: Final = "position INTEGER PRIMARY KEY, time, level, tier, owner, id, name, stack, service, node, swarm, data"
@@ -57,9 +59,10 @@ _SCHEMA: Final = f"""
     CREATE INDEX IF NOT EXISTS by_node ON events (node, tier);
 """
 _NONCE_BYTES: Final = 12
-#: One statement inserts many rows, because each statement must wait for the interpreter's lock again.
+#: One statement inserts many rows, because each statement must wait for the GIL again.
 _ROWS_PER_INSERT: Final = 256
-#: Enough for one insert per power of two, the statements of `save` and a few queries. Python's default is 128.
+#: The size of SQLite's statement cache: enough for one insert per power of two, the statements of `save` and a few
+#: queries. Python's default is 128.
 _CACHED_STATEMENTS: Final = 32
 _ROW_OVERHEAD_BYTES: Final = 200
 
@@ -79,7 +82,7 @@ def _owner_of(event: ClusterEvent) -> str:
 
 
 class _Extent(NamedTuple):
-    """The positions and times of some events."""
+    """The range that a set of events spans: its first and last position, and its earliest and latest time."""
 
     first: int
     last: int
@@ -88,11 +91,11 @@ class _Extent(NamedTuple):
 
 
 class EventDatabase:
-    """The events in a directory. If that is unusable, they are kept in memory.
+    """A manager's SQLite database of cluster events. If its directory is unusable, the events are kept in memory.
 
     Args:
-        directory: is created if necessary.
-        limit_bytes: the size above which events are deleted.
+        directory: the directory of the database file, which is created if necessary.
+        limit_bytes: the size above which old events are deleted.
     """
 
     def __init__(self, directory: Path, limit_bytes: int = defaults.EVENT_STORE_BYTES) -> None:
@@ -119,7 +122,11 @@ class EventDatabase:
             raise
 
     def recover(self, error: Exception) -> None:
-        """Starts afresh after an error. The file is replaced if it is damaged, and otherwise left alone."""
+        """Opens an empty event database after an error.
+
+        A corrupt file is deleted and created again. After any other error, such as an I/O error, the file is left alone
+        and an in-memory database is used.
+        """
         _log.warning("events.file_unusable", path=self._path, reason=error)
         if not isinstance(error, OSError | sqlite3.OperationalError):
             with suppress(OSError, sqlite3.Error):
@@ -129,21 +136,28 @@ class EventDatabase:
         return self._open(":memory:")
 
     def close(self) -> None:
-        """Closes the file without saving."""
+        """Closes the database. Events that `save` has not written to the file are discarded."""
         self._sql.close()
 
     def use_key(self, key: bytes) -> None:
-        """Sets the secret that encrypts everything but the names of objects. Events cannot be used without it."""
+        """Sets the secret with which events are encrypted. It must be set before events are added or read.
+
+        The columns that are searched, such as the names of objects, are not encrypted.
+        """
         self._cipher = AESGCM(sha256(key).digest())
 
     def add(self, events: Iterable[ClusterEvent]) -> None:
-        """Adds events, unless they are already there."""
+        """Adds events to the in-memory table, from which `save` moves them to the file.
+
+        Duplicate positions are ignored.
+        """
         remaining = iter(events)
         with self._sql:
             while part := list(islice(remaining, _ROWS_PER_INSERT)):
-                nonces = BytesIO(os.urandom(len(part) * _NONCE_BYTES))  # one system call for all
+                nonces = BytesIO(os.urandom(len(part) * _NONCE_BYTES))  # one system call for all nonces
                 rows = [self._row(event, nonces.read(_NONCE_BYTES)) for event in part]
-                # Each row count needs its own large statement, so pad to a power of two. SQLite ignores duplicates.
+                # Each row count needs its own large cached statement, so repeat rows up to a power of two. SQLite
+                # ignores the duplicates.
                 rows += rows[: 2 ** (len(rows) - 1).bit_length() - len(rows)]
                 row_marks = f"({','.join('?' for _ in rows[0])})"
                 marks = ",".join(row_marks for _ in rows)
@@ -168,11 +182,15 @@ class EventDatabase:
         )
 
     def gaps(self) -> list[ClusterEvent]:
-        """Returns copies of the gaps."""
+        """Returns copies of the gap markers, the pseudo-events that say where events are missing or were deleted."""
         return [ClusterEvent.FromString(gap.SerializeToString()) for gap in self.coverage.gaps]
 
     def add_gap(self, gap: ClusterEvent) -> None:
-        """Records a gap. Of the gaps of one budget, only the last is kept."""
+        """Records a gap marker, which says that some events are missing or have been deleted.
+
+        For deleted events, only the latest marker of each retention budget (a tier, or one owner's part of a tier) is
+        kept.
+        """
         same = [old for old in self.coverage.gaps if not gaps.is_missing(old) and old.gap == gap.gap]
         if not same:
             self.coverage.gaps.append(gap)
@@ -180,13 +198,13 @@ class EventDatabase:
             same[0].CopyFrom(gap)
 
     def forget_after(self, position: int) -> None:
-        """Deletes the events of log entries that the cluster has lost."""
+        """Deletes all events after `position`, because the cluster has lost the log entries that they came from."""
         with self._sql:
             for table in ("recent", "events"):
                 self._sql.execute(f"DELETE FROM {table} WHERE position > ?", (position,))
 
     def first_position(self, since_unix_ms: int, default: int) -> int:
-        """Returns the lowest position of the events since a time."""
+        """Returns the lowest position of any event at or after a time, or `default` if there is no such event."""
         query = "SELECT min(+position) FROM (SELECT position FROM events WHERE time >= ?1 UNION ALL "
         query += "SELECT position FROM recent WHERE time >= ?1)"
         return self._sql.execute(query, (since_unix_ms,)).fetchone()[0] or default
@@ -201,11 +219,16 @@ class EventDatabase:
         by: str = "tier",
         newest_first: bool = False,
     ) -> list[ClusterEvent]:
-        """Returns at most `limit` events that match a condition.
+        """Returns at most `limit` events that match an SQL condition, in the order of their positions.
 
-        Each of the `parts` is a condition such as ``tier = 1``, and together they must cover all matches. They are
-        searched one by one, because an index is in the order of positions only within one of them.
-        `by` is the column whose index is searched. Given the choice, SQLite 3.54 would scan whole tiers.
+        Args:
+            where: the condition.
+            values: the parameters of the query.
+            parts: conditions such as ``tier = 1``, which together must cover all matches. They are searched one by one,
+                because an index is ordered by position only within one part.
+            limit: the most events to return.
+            by: the column whose index is searched. Given the choice, SQLite 3.54 would scan whole tiers.
+            newest_first: whether to start from the highest position.
         """
         order = f"ORDER BY position {'DESC' if newest_first else 'ASC'} LIMIT {limit}"
         sources = [f"recent WHERE {where}", *(f"events INDEXED BY by_{by} WHERE {part} AND {where}" for part in parts)]
@@ -222,7 +245,10 @@ class EventDatabase:
             raise sqlite3.DatabaseError("an event is damaged") from error
 
     def save(self, now_ms: int) -> None:
-        """Moves the recent events to the file, and deletes those that are too old or too many."""
+        """Moves the recent events from memory to the file, and deletes events that exceed the age or size limit.
+
+        If the file cannot be written, the events stay in memory and `is_failing` is set.
+        """
         before = self.coverage.SerializeToString()
         try:
             with self._sql:
@@ -243,7 +269,10 @@ class EventDatabase:
             self.is_failing = False
 
     def _limit_backlog(self) -> None:
-        """Keeps only the newer half of the unsaved events if there are too many."""
+        """Drops the oldest unsaved events if there are more than `EVENT_BACKLOG`, and records the gap.
+
+        Half that number of events are kept.
+        """
         nth_last = "SELECT position FROM recent ORDER BY position DESC LIMIT 1 OFFSET ?"
         with self._sql:
             if not self._sql.execute(nth_last, (defaults.EVENT_BACKLOG,)).fetchone():
@@ -253,10 +282,10 @@ class EventDatabase:
                 self.add_gap(gap)
 
     def _expire(self, expiry_ms: int) -> None:
-        """Replaces the events and the gaps before a time with one gap."""
+        """Deletes the events from before `expiry_ms`, and replaces them and all older gap markers with one marker."""
         old_gaps = self.gaps()
         del self.coverage.gaps[:]
-        self.coverage = deepcopy(self.coverage)  # a message never frees the memory of its old values
+        self.coverage = deepcopy(self.coverage)  # a protobuf message never frees the memory of its old values
         for gap in old_gaps:
             has_expired = gap.timestamp_unix_ms < expiry_ms
             self.add_gap(gaps.expired(gap.position, gap.timestamp_unix_ms) if has_expired else gap)
@@ -268,7 +297,11 @@ class EventDatabase:
         return int(self._sql.execute(f"SELECT (page_count - freelist_count) * page_size FROM {tables}").fetchone()[0])
 
     def _largest_budget(self) -> EventBudget | None:
-        """Returns the largest tier, narrowed to its largest owner if that has more than a tenth of it."""
+        """Returns the group of saved events to evict from when the file is too large, or None if there are no events.
+
+        This is the tier that takes the most space, narrowed to its largest owner if that owner has more than a tenth of
+        the tier.
+        """
         # Group in the order of the index `by_owner`. Otherwise, SQLite sorts a copy of all events in memory.
         query = f"SELECT tier, owner, sum(length(data) + {_ROW_OVERHEAD_BYTES}) FROM events GROUP BY owner, tier"
         sizes: defaultdict[EventTier.ValueType, Counter[str]] = defaultdict(Counter)
@@ -281,7 +314,7 @@ class EventDatabase:
         return EventBudget(tier=tier, owner=owner if size > sizes[tier].total() / 10 else None)
 
     def _evict(self, budget: EventBudget) -> None:
-        """Deletes the oldest eighth of a budget's events."""
+        """Deletes the oldest eighth of the events in a tier, or in one owner's part of a tier, and records the gap."""
         where, values = f"tier = {budget.tier}", []
         if budget.HasField("owner"):
             where, values = f"{where} AND owner = ?1", [budget.owner]
@@ -291,7 +324,7 @@ class EventDatabase:
             self.add_gap(gaps.evicted(deleted.last, deleted.until_ms, budget))
 
     def _delete(self, table: str, where: str, *values: object) -> _Extent | None:
-        """Deletes events, and returns their extent if there were any."""
+        """Deletes the events that match `where`. Returns the range of their positions and times, or None if none."""
         query = f"SELECT min(+position), max(+position), min(time), max(time) FROM {table} WHERE {where}"
         row = self._sql.execute(query, values).fetchone()
         if row[0] is None:

@@ -1,4 +1,7 @@
-"""Turns committed transactions into events. It depends only on the log, so all managers derive the same events."""
+"""Derives the cluster's events from committed store transactions.
+
+The result depends only on the replicated log, so all managers derive the same events.
+"""
 
 from __future__ import annotations
 
@@ -59,12 +62,12 @@ WARNING: Final = control.EVENT_LEVEL_WARNING
 FAILURE: Final = control.EVENT_LEVEL_FAILURE
 #: An event's position is the index of its log entry, followed by its number within the entry in this many bits.
 _NUMBER_BITS: Final = 20
-#: A scheduled run that starts later than this was queued, or is made up.
+#: A scheduled job run that starts later than this after its due time was queued, or makes up for a missed run.
 _ON_TIME_MS: Final = 60_000
 
 
 class _Fact(NamedTuple):
-    """What happened to an object."""
+    """The level, action and reason of one event, before the details of its object are added."""
 
     level: EventLevel.ValueType
     action: str
@@ -90,26 +93,30 @@ _PHASES: Final = {
     objects.ROLLOUT_PHASE_PAUSED: (WARNING, "paused"),
     objects.ROLLOUT_PHASE_ROLLED_BACK: (FAILURE, "rolled back"),
 }
-#: These say nothing that the next state does not.
+#: Task states that get no event, because they say nothing that the next state does not.
 _PASSING_STATES: Final = (types.TASK_STATE_ACCEPTED, task_states.READY)
 _AVAILABILITIES: Final = {"active": "activated", "pause": "paused", "drain": "drained"}
 _REACHABILITIES: Final = {objects.REACHABILITY_REACHABLE, objects.REACHABILITY_UNREACHABLE}
 
 
 def last_position(index: int) -> int:
-    """Returns the position that follows all events of the log entries up to an index."""
+    """Returns the highest event position of log entry `index`. Events of later entries have higher positions."""
     return ((index + 1) << _NUMBER_BITS) - 1
 
 
 class EventDeriver:
-    """Derives the events of consecutive log entries, given the cluster, nodes, stacks and services before them."""
+    """Derives cluster events from consecutive entries of the replicated log.
+
+    It tracks the cluster, nodes, stacks and services, to name them in events. `known` has those objects as they were
+    before the first entry.
+    """
 
     def __init__(self, known: Iterable[StoreObject] = ()) -> None:
         self._known = {item.id: item for item in known}
         self._cluster = next((item for item in self._known.values() if isinstance(item, Cluster)), Cluster())
 
     def advance(self, transactions: Iterable[Committed]) -> None:
-        """Passes over transactions whose events are not needed."""
+        """Updates the tracked cluster, nodes, stacks and services from transactions, without deriving events."""
         for _, changes in transactions:
             for change in changes:
                 if change.new is None:
@@ -120,24 +127,28 @@ class EventDeriver:
                     self._known[change.object_id] = change.new
 
     def derive(self, index: int, transactions: Iterable[Committed]) -> list[ClusterEvent]:
-        """Returns the events of one log entry."""
+        """Returns the events for the transactions of log entry `index`, numbered with their positions.
+
+        If an object's events cannot be derived, the error is logged and those events are skipped.
+        """
         events: list[ClusterEvent] = []
         repeated: set[tuple[str, str, str]] = set()
         for transaction, changes in transactions:
             others = [change for change in changes if change.kind is not Task]
-            # Objects that the transaction deletes still have a name in its events.
+            # Apply deletions only afterwards, so that deleted objects still have a name in the transaction's events.
             self.advance([(transaction, [change for change in others if change.new is not None])])
             stacks_first = sorted(changes, key=lambda change: change.kind is not Stack) if others else changes
             for change in stacks_first:
                 try:
                     events += self._events_of(transaction, change)
                     events += backup_events(self._cluster, transaction, change)
-                except Exception as error:  # every manager would fail on the same object
+                except Exception as error:  # skip the object, since every manager would fail on it
                     _log.exception("event.dropped", error)
             self.advance([(transaction, [change for change in others if change.new is None])])
         for position, event in enumerate(events, last_position(index - 1) + 1):
             event.index, event.position = index, position
-            if event.level and event.kind == types.OBJECT_KIND_TASK:  # one replica speaks for those that fare alike
+            # If several replicas of a service have the same event, only the first keeps its level.
+            if event.level and event.kind == types.OBJECT_KIND_TASK:
                 key = (event.attributes["service"], event.action, event.reason)
                 if key in repeated:
                     event.level = DETAIL
@@ -153,7 +164,7 @@ class EventDeriver:
         if not facts:
             if not swarm:
                 return []
-            facts = [_Fact(DETAIL, "updated")]  # Swarm's events are stored inside one of ours
+            facts = [_Fact(DETAIL, "updated")]  # Swarm's events are stored inside an orch event, so one is needed
         events = [
             ClusterEvent(
                 timestamp_unix_ms=transaction.proposed_at_unix_ms,
@@ -226,7 +237,7 @@ class EventDeriver:
         if isinstance(new, Stack) and is_there:
             yield from self._stack_facts(old if isinstance(old, Stack) else Stack(), new)
         elif was_there != is_there and item is not None:
-            is_new_node = isinstance(item, Node) and is_there  # "joined" follows when it connects
+            is_new_node = isinstance(item, Node) and is_there  # a "joined" event follows when the node connects
             is_notable = _is_notable(item, by_user=by_user) and not is_new_node
             yield _Fact(CHANGE if is_notable else DETAIL, "created" if is_there else "removed")
         elif isinstance(old, Node) and isinstance(new, Node):
@@ -250,7 +261,10 @@ class EventDeriver:
         yield from self._standby_facts(old.standby, new.standby)
 
     def _standby_facts(self, old: VolumeStandby, new: VolumeStandby) -> Iterator[_Fact]:
-        """Yields what has changed. That a further snapshot has arrived is not an event."""
+        """Yields the events for a change to a volume's standby: ready, replaced, recovered or failing.
+
+        The routine arrival of another snapshot is not an event.
+        """
         node = self._node_name(new.node_id)
         if new.node_id and not old.node_id:
             yield _Fact(SUCCESS, "standby ready", f"on {node}")
@@ -289,7 +303,7 @@ class EventDeriver:
             causes = (f"{name_of(item)}: {cause}" for item in services if (cause := _failure_of(item)))
             if level != SUCCESS:
                 yield _Fact(level, action, min(causes, default=""))
-            else:  # `docker stack deploy` creates the networks first
+            else:  # `docker stack deploy` creates the networks first, so a release without services is only a detail
                 yield _Fact(level if release.spec.services else DETAIL, action)
 
 
@@ -298,7 +312,10 @@ def _is_there(item: StoreObject | None) -> bool:
 
 
 def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
-    """Returns whether changes to an object are more than details of a deploy or of a container's run."""
+    """Returns whether creating, updating or removing an object is an event at the CHANGE level, not a DETAIL.
+
+    Changes that are merely steps of a deploy or of a container's run are details.
+    """
     if isinstance(item, Service):
         return not is_standalone(item)
     if isinstance(item, Cluster | Node | Stack):
@@ -315,7 +332,10 @@ def _failure_of(service: Service) -> str:
 
 
 def _cause_in_message(status: types.UpdateStatus) -> str:
-    """Drops the state that a message starts with, for display only. The log has only this text."""
+    """Returns an update's status message without its leading state, which leaves the cause.
+
+    The text is parsed for display only, and because the log has no separate field for the cause.
+    """
     return status.message.split(": ", 1)[-1]
 
 
@@ -344,7 +364,10 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
 
 
 def _release_facts(old: Service, new: Service, before: ServiceSpec, *, by_user: bool) -> Iterator[_Fact]:
-    """Yields the step that a release has taken. `before` is the spec to compare the new one with."""
+    """Yields the event for a step of a service's rollout: a canary, update state, spec change or outcome.
+
+    `before` is the old spec to compare the new spec with.
+    """
     after = new.spec
     state = new.update_status.state
     has_new_state = state != old.update_status.state and state in _UPDATES
@@ -363,7 +386,7 @@ def _release_facts(old: Service, new: Service, before: ServiceSpec, *, by_user: 
             yield _Fact(level, action, "" if level == SUCCESS else _failure_of(new))
     elif before != after:
         yield from _spec_facts(before, after)
-    # A stack reports the phase for its services.
+    # In a stack, the stack's event reports the phase, so the service's own event is only a detail.
     elif new.rollout_phase != old.rollout_phase and new.rollout_phase == objects.ROLLOUT_PHASE_FAILED:
         yield _Fact(DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new))
     elif new.rollout_phase != old.rollout_phase and new.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED:
@@ -461,7 +484,8 @@ def _task_facts(old: Task, new: Task) -> Iterator[_Fact]:
         action = task_states.state_name(after.state)
         has_failed = task_states.has_failed(new) and after.reason != types.FAILURE_REASON_NODE_DOWN
         if has_failed:
-            # A node that returns reports the loss of the tasks that were replaced long ago.
+            # A node that returns from an outage reports tasks as lost that were replaced long ago, which is only a
+            # detail.
             is_old_news = after.reason == types.FAILURE_REASON_LOST and old.desired_state > types.TASK_STATE_RUNNING
             yield _Fact(DETAIL if is_old_news else FAILURE, action, failure_text(new))
         elif after.state not in _PASSING_STATES:

@@ -1,4 +1,8 @@
-"""Gaps are events that stand for missing or deleted ones. Only missing ones can be copied from another manager."""
+"""Creates gap markers: pseudo-events that show where the event history is incomplete.
+
+The events were either never recorded by this manager (missing), or deleted. Only missing events can be copied from
+another manager.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +12,24 @@ from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
 
 def missing(position: int, until_ms: int, *, after_position: int = 0, since_ms: int = 0) -> ClusterEvent:
-    """Returns the gap for the events up to a position and a time that this manager has not recorded."""
+    """Returns a gap marker for events that this manager has not recorded, up to `position` and `until_ms`.
+
+    The gap starts at `after_position` and `since_ms`, or by default at the beginning of the history.
+    """
     gap = EventGap(after_position=after_position, since_unix_ms=since_ms)
     return _event(position, until_ms, gap, "no reachable manager has the events up to this time")
 
 
 def expired(position: int, until_ms: int) -> ClusterEvent:
-    """Returns the gap for the events up to a position and a time that were too old."""
+    """Returns a gap marker for events that were deleted for their age, up to `position` and `until_ms`."""
     return _event(position, until_ms, EventGap(budget=EventBudget()), "earlier events have expired")
 
 
 def evicted(position: int, until_ms: int, budget: EventBudget) -> ClusterEvent:
-    """Returns the gap for the events of a budget, up to a position and a time, that were deleted to save space."""
+    """Returns a gap marker for events that were deleted to save space, up to `position` and `until_ms`.
+
+    `budget` says which tier, and possibly which owner, the events belonged to.
+    """
     what = enum_word(EventTier, budget.tier).replace("_", " ")
     if budget.owner:
         what += f" of {budget.owner}*"
@@ -27,7 +37,7 @@ def evicted(position: int, until_ms: int, budget: EventBudget) -> ClusterEvent:
 
 
 def is_missing(gap: ClusterEvent) -> bool:
-    """Returns whether a gap stands for events that were never recorded, as opposed to deleted ones."""
+    """Returns whether a gap marker is for events that this manager never recorded, rather than for deleted events."""
     return not gap.gap.HasField("budget")
 
 

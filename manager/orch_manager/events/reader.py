@@ -27,17 +27,20 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, Unavailable
 
 _T = TypeVar("_T")
-#: How long a follower lets changes gather.
+#: How long a stream that follows new events waits after a change, so that it reads several changes together.
 _BATCH_S: Final = 0.05
-#: How long after its time an event may still be committed.
+#: How long after its timestamp an event may still be committed.
 _LATE_S: Final = 1.0
-#: Some candidates may turn out not to be selected.
+#: How many extra events are read from the database, because `_Selection.shows` may filter some out.
 _SPARE_CANDIDATES: Final = 10
 _KINDS: Final = {"stack": Stack, "service": Service, "node": Node}
 
 
 class _Selection:
-    """The events that a request asks for and that its caller may see. Most of it is a condition in SQL."""
+    """The filter for one events request: what the request asks for, limited to what its caller may see.
+
+    Most of the filter is an SQL condition, which `read` applies. `shows` applies the rest to each event.
+    """
 
     def __init__(self, store: Store, request: EventsRequest, condition: str) -> None:
         if sum(len(each.values) for each in request.filters) > defaults.FILTER_SEARCHES:
@@ -62,9 +65,10 @@ class _Selection:
             self._parts = [f"{part} AND owner = {owner}" for part in self._parts for owner in owners]
 
     def _column_to_search(self) -> str:
-        """Returns the column that probably narrows the search most.
+        """Returns the indexed column of the events table that probably narrows this request's search the most.
 
-        A team's filter for another's name searches by owner, so that it reads none of that name's events.
+        If a team filters for a name that is not its own, the search is by owner, so that it reads no event of that
+        name.
         """
         for key in ("service", "stack"):
             names = self._wanted.get(key)
@@ -89,12 +93,15 @@ class _Selection:
             yield f"+owner IN ('', {self._bind(TEAM_BUDGET + self._team)})"
 
     def _bind(self, value: str) -> str:
-        """Returns a new SQL parameter that has a value."""
+        """Adds `value` to the query's parameters, and returns its SQL placeholder, such as `?3`."""
         self._values.append(value)
         return f"?{len(self._values)}"
 
     def _names(self, key: str, references: Iterable[str]) -> list[str]:
-        """Returns the names of the existing objects that IDs or hostnames refer to. Events are stored by name."""
+        """Resolves the ID prefixes and host names in a stack, service or node filter to the objects' names.
+
+        This is needed because events are stored by name. Only existing objects are found.
+        """
         items: Sequence[StoreObject] = self._store.all(_KINDS[key]) if key in _KINDS else ()
         # An exact name wins over the start of an ID, and an empty reference would match every ID.
         starts = tuple(set(references).difference(map(name_of, items), [""]))
@@ -107,12 +114,15 @@ class _Selection:
     def read(
         self, database: EventDatabase, after: int, until: int, limit: int, *, newest_first: bool = False
     ) -> list[ClusterEvent]:
-        """Returns a page of the candidates after one position and up to another."""
+        """Returns up to `limit` events that match the SQL condition, after position `after` and up to `until`.
+
+        The caller must still check each event with `shows`.
+        """
         where = f"position > {after} AND position <= {until} AND +time >= {self.since_unix_ms} AND {self._where}"
         return database.read(where, self._values, self._parts, limit, by=self._column, newest_first=newest_first)
 
     def shows(self, event: ClusterEvent) -> bool:
-        """Returns whether a candidate is visible, and passes the filters that are not part of the SQL condition."""
+        """Returns whether the caller may see an event, and the event passes the filters that SQL does not apply."""
         if self._team not in ("", event.team) and event.kind not in (OBJECT_KIND_NODE, OBJECT_KIND_CLUSTER):
             return False
         if not passes_filters(event, self._wanted):
@@ -125,7 +135,7 @@ class _Selection:
         return all(has_label(labels, value) for value in self._wanted["label"])
 
     def misses(self, gap: ClusterEvent) -> bool:
-        """Returns whether a gap may hide selected events."""
+        """Returns whether a gap in the event history may hide events that this request would have selected."""
         budget = gap.gap.budget
         is_earlier = gap.timestamp_unix_ms < self.since_unix_ms
         is_later = self._request.until_unix_ms and self._request.until_unix_ms < gap.gap.since_unix_ms
@@ -142,7 +152,7 @@ class _Selection:
 
 
 class EventReader:
-    """Streams the events in `recorder`. `node_id` is this manager's node."""
+    """Serves the API's event streams from this manager's `recorder`. `node_id` is this manager's node."""
 
     def __init__(self, store: Store, recorder: EventRecorder, clock: Clock, node_id: str) -> None:
         self._store = store
@@ -152,7 +162,9 @@ class EventReader:
         self._caller_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def events(self, request: EventsRequest, condition: str = "TRUE") -> AsyncGenerator[ClusterEvent]:
-        """Yields the past events, one without an action that carries the position reached, and then new events.
+        """Yields the selected past events, then an end marker, and then, with `request.follow`, new events.
+
+        The marker is an event without an action, which carries the position reached.
 
         Args:
             request: selects the events.
@@ -166,7 +178,7 @@ class EventReader:
         recorder = self._recorder
         with closing(self._store.signal()) as signal:
             end = await recorder.flush()
-            if request.until_position:  # another manager fills a gap
+            if request.until_position:  # the caller is another manager, which is filling a gap in its own history
                 end = min(end, request.until_position)
             after = request.after_position
             if after > end and not request.until_position:  # the cluster was restored, or this manager is stale
@@ -185,7 +197,8 @@ class EventReader:
                 if is_past:
                     yield ClusterEvent(position=end)
                     if selection.since_unix_ms <= self._clock.unix_ms():
-                        selection.since_unix_ms = 0  # the leader's clock may be behind
+                        # new events may have earlier timestamps, if the leader's clock is behind
+                        selection.since_unix_ms = 0
                 left_s = (request.until_unix_ms - self._clock.unix_ms()) / 1000 + _LATE_S
                 if not request.follow or (request.until_unix_ms and left_s <= 0):
                     return
@@ -199,7 +212,10 @@ class EventReader:
                 await recorder.wait_for_copies(after)
 
     async def _search(self, function: Callable[[EventDatabase], _T]) -> _T:
-        """Gives each caller one place in the queue of the database's thread. Hanging up does not free it."""
+        """Runs a query in the event database's thread, and allows each API caller only one query at a time.
+
+        A caller that hangs up still has to wait for its running query, so that no caller can flood the thread.
+        """
         lock = self._caller_locks.setdefault(current_call().caller.id, asyncio.Lock())
         await lock.acquire()
         search = asyncio.create_task(self._recorder.use(function))
@@ -207,7 +223,10 @@ class EventReader:
         return await asyncio.shield(search)
 
     async def _start_of_last(self, selection: _Selection, after: int, end: int, count: int) -> int:
-        """Returns the position that `count` selected events follow."""
+        """Returns the position after which the last `count` selected events up to `end` begin.
+
+        Returns `after` if there are fewer events than that.
+        """
         while True:
             limit = min(count + _SPARE_CANDIDATES, PAGE_EVENTS)
             page = await self._search(partial(selection.read, after=after, until=end, limit=limit, newest_first=True))
@@ -222,7 +241,10 @@ class EventReader:
     async def _between(
         self, selection: _Selection, after: int, end: int, *, seek: bool
     ) -> AsyncGenerator[ClusterEvent]:
-        """Yields the selected events and gaps after one position and up to another."""
+        """Yields the selected events and gap markers after position `after` and up to `end`, in order.
+
+        With `seek`, it first uses the index of times to skip the events before the selection's start time.
+        """
 
         def read(database: EventDatabase) -> tuple[list[ClusterEvent], list[ClusterEvent]]:
             since_ms = selection.since_unix_ms if seek else 0
@@ -244,7 +266,10 @@ class EventReader:
             seek = False
 
     async def object_events(self, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
-        """Yields Swarm's events. Past ones include the starts and ends of this node's containers."""
+        """Yields the cluster's events in the form that Docker Swarm has for `docker events`.
+
+        Without `request.follow`, they include the starts and ends of this node's containers.
+        """
         since_ms = (request.since_unix_ns + 10**6 - 1) // 10**6
         stored = EventsRequest(since_unix_ms=max(since_ms, 1), follow=request.follow)
         condition = f"swarm NOT IN (0, {OBJECT_KIND_TASK})" if request.follow else "swarm != 0"

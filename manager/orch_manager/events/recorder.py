@@ -1,7 +1,7 @@
-"""Records the events of the log entries that this manager applies, and copies missed ones from the other managers.
+"""Records the events of the log entries that this manager applies, and copies missed events from other managers.
 
-Applying an entry only queues it. Its events are derived in a thread, once the log is quiet, when many are
-waiting, or when somebody reads them.
+Applying an entry only queues it. Its events are derived later in a thread: when the log is quiet, when many entries are
+waiting, or when somebody reads events.
 """
 
 from __future__ import annotations
@@ -32,16 +32,18 @@ from orch_support import loggers
 
 _log = loggers.get("events")
 _T = TypeVar("_T")
-#: Events are saved when the log has been quiet for one pause, or after several.
+#: Events are saved once the log has been quiet for `_PAUSE_S`, or at the latest after `_PAUSES` such intervals.
 _PAUSE_S: Final = 1.0
 _PAUSES: Final = 5
 _EXPIRY_PERIOD_S: Final = 600.0
-#: The pause before asking again for what nobody had. It doubles each time, because such a gap may never close.
+#: The backoff before the other managers are asked again for missing events. It doubles each time, because a gap that no
+#: manager can fill may never close.
 _FIRST_COPY_PAUSE_S: Final = 5.0
 _LONGEST_COPY_PAUSE_S: Final = 120.0
-#: The changes that may wait for the thread. Beyond this, their events become a gap.
+#: The most store changes that may be queued for the thread. Beyond this, they are dropped and recorded as a gap.
 _QUEUED_CHANGES: Final = 100_000
-#: More changes than this are saved without waiting for a pause. Each keeps an old version of an object in memory.
+#: A queue with more changes than this is saved at once, because each change keeps an old version of an object in
+#: memory.
 _BATCH_CHANGES: Final = 1000
 PAGE_EVENTS: Final = 500
 
@@ -51,18 +53,20 @@ class _Entry:
     index: int
     time_unix_ms: int
     transactions: Sequence[Committed] = ()
-    #: Set if the entries up to `index` were skipped.
+    #: Set if the log entries up to `index` were skipped: a new deriver that starts from the state at `index`.
     deriver: EventDeriver | None = None
 
 
 class EventRecorder:
-    """The event store of one manager. Create it before the store starts, so that it sees the replayed log.
+    """Derives events from the log entries that this manager applies, and stores them in its event database.
+
+    Create it before the store starts, so that it sees the replayed log.
 
     Args:
         store: the cluster state.
         directory: where the events are kept.
         clock: the time source.
-        peers: a client for the other managers, or None for a standalone manager.
+        peers: a client for the other managers, which is used to fill gaps, or None for a standalone manager.
     """
 
     def __init__(self, store: Store, directory: Path, clock: Clock, peers: Peers | None) -> None:
@@ -83,7 +87,11 @@ class EventRecorder:
         store.on_applied = self._queue_entry
 
     def _queue_entry(self, index: int, transactions: Sequence[Committed] | None) -> None:
-        """Queues a log entry, or with None a snapshot. A queue that is too long is dropped as if by a snapshot."""
+        """Queues an applied log entry, so that its events are derived later.
+
+        `transactions` is None if the store has loaded a snapshot, which leaves a gap in the events. A queue that grows
+        too long is dropped, and also becomes a gap.
+        """
         self._queued_changes += sum(len(changes) for _, changes in transactions or ()) + 1
         if self._queued_changes > _QUEUED_CHANGES:
             self._queue, self._queued_changes = [], 0
@@ -104,7 +112,11 @@ class EventRecorder:
             self._saving = asyncio.create_task(self._save(), name="events-batch")  # also while the log is replayed
 
     async def use(self, function: Callable[[EventDatabase], _T]) -> _T:
-        """Runs a function in the database's thread. Raises `Unavailable` if the database fails."""
+        """Runs `function` with the event database in the database's thread, and returns its result.
+
+        Raises:
+            Unavailable: SQLite has reported an error. A corrupt file is replaced with an empty database.
+        """
 
         def run() -> _T:
             if self._database is None:
@@ -121,11 +133,15 @@ class EventRecorder:
                     database.add_gap(gaps.missing(last_position(index), self._clock.unix_ms()))
                 raise Unavailable("cannot read the events", str(error), "try again") from error
 
-        # The work must be done even if its caller is cancelled, because it may hold queued entries.
+        # The work must be done even if the caller is cancelled, because `function` may carry entries taken from the
+        # queue.
         return await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, run))
 
     async def flush(self) -> int:
-        """Records the queued entries. Returns the position up to which events can be read."""
+        """Derives the events of all queued log entries, and adds them to the event database.
+
+        Returns the position up to which events can now be read.
+        """
         entries, self._queue = self._queue, []
         self._queued_changes = 0
         key = next((cluster.event_key for cluster in self._store.all(Cluster)), None)
@@ -169,7 +185,7 @@ class EventRecorder:
         return coverage.index, _missing(database)
 
     async def run(self) -> None:
-        """Saves the events and fills gaps until cancelled."""
+        """Saves new events to disk in batches, and copies missing events from other managers, until cancelled."""
         signal = self._store.signal()
         copying = asyncio.create_task(self._keep_copying())
         try:
@@ -186,7 +202,7 @@ class EventRecorder:
             await asyncio.wait([copying])
 
     async def close(self) -> None:
-        """Saves the remaining events and closes the file."""
+        """Saves the remaining events and closes the event database."""
         if self._saving is not None:
             await self._saving
         await self._save()
@@ -203,7 +219,10 @@ class EventRecorder:
     # ---- gaps ----------------------------------------------------------------------------------------
 
     async def wait_for_copies(self, after_position: int) -> None:
-        """Waits until the other managers have been asked for what is missing after a position."""
+        """Waits until the other managers have been asked for the events that this manager lacks after a position.
+
+        It returns at once if there is no such gap, and at the latest after `EVENT_COPY_WAIT_MS`.
+        """
         if self._peers is not None and any(gap.position > after_position for gap in self._missing):
             with suppress(TimeoutError):
                 async with asyncio.timeout(defaults.EVENT_COPY_WAIT_MS / 1000):
@@ -227,7 +246,10 @@ class EventRecorder:
                 self._copied.set()
 
     async def _copy(self, peers: Peers, address: str, gap: ClusterEvent) -> None:
-        """Replaces a gap with the events that another manager has for it, and with that manager's gaps."""
+        """Fills a gap in this manager's event history with the events of the manager at `address`.
+
+        If that manager has gaps of its own in the range, they take the place of this gap.
+        """
         events: list[ClusterEvent] = []
         their_gaps: list[ClusterEvent] = []
 
@@ -247,7 +269,7 @@ class EventRecorder:
         async with aclosing(peers.events(address, request)) as stream:
             async for event in stream:
                 if event.HasField("gap"):
-                    # Their gap counts only as far as it overlaps with ours.
+                    # The other manager's gap counts only as far as it overlaps with the gap that is being filled.
                     if gaps.is_missing(event):
                         event.gap.after_position = max(event.gap.after_position, gap.gap.after_position)
                         event.gap.since_unix_ms = max(event.gap.since_unix_ms, gap.gap.since_unix_ms)
@@ -255,7 +277,7 @@ class EventRecorder:
                     their_gaps.append(event)
                 elif event.action:
                     events.append(event)
-                else:  # the end, with the position that the other manager has reached
+                else:  # the end marker, with the position that the other manager has reached
                     self._missing = await self.use(partial(write, is_complete=event.position == gap.position))
                 if len(events) == PAGE_EVENTS:
                     await self.use(write)

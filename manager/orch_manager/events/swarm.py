@@ -19,7 +19,10 @@ from orch_proto.types_pb2 import TaskStatus, UpdateState
 
 
 def swarm_events(change: Event, time_unix_ms: int) -> list[ObjectEvent]:
-    """Returns the events of a change. For a task, they are the start and the end of its container."""
+    """Returns the Docker Swarm events, such as create, update or remove, for a committed change to an object.
+
+    For a task, they are the "start" and "die" events of its container.
+    """
     if isinstance(change.new, Task):
         return _container_events(change.old.status if isinstance(change.old, Task) else TaskStatus(), change.new)
     event = _event_of(change) if change.kind in (Service, Node, Network, Secret, Config) else None

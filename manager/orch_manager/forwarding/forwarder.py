@@ -47,7 +47,7 @@ class _RetryableError(Exception):
 
 
 class _LeaderSearch:
-    """Finds the leader for each attempt of one call, for up to `wait_s`."""
+    """The retry state of one forwarded call: finds the leader for each attempt, with backoff, for up to `wait_s`."""
 
     def __init__(self, leader: LeaderTracker, method: Method, context: _Context, wait_s: float) -> None:
         self._leader = leader
@@ -59,26 +59,42 @@ class _LeaderSearch:
         self._last_failure = ""
 
     async def find(self) -> LeaderLocation:
-        """Returns where to make the next attempt, or raises `Unavailable`."""
+        """Waits until a leader is known, and returns its location for the call's next attempt.
+
+        Raises:
+            Unavailable: no leader was found before the deadline.
+        """
         found = await self._leader.wait(self._until_s)
         if found is None:
             raise self._failure()
         return found
 
     async def back_off(self, tried: LeaderLocation, error: Exception) -> None:
-        """Pauses because the presumed leader has died, is not ready or has been replaced, or raises `Unavailable`."""
+        """Waits with exponential backoff after an attempt to call the leader at `tried` has failed with `error`.
+
+        That leader may have died, may not be ready yet, or may have been replaced. The wait ends early if the leader
+        changes.
+
+        Raises:
+            Unavailable: the deadline has passed, and there is no new leader to try.
+        """
         _log.debug("forwarding.retrying", method=self._method.path, address=tried.address, reason=error)
-        if not self._last_failure:  # a migration may have held the call for a while before the election began
+        # Restart the deadline at the first failure: a datastore migration may have delayed the call before the election
+        # began.
+        if not self._last_failure:
             self._until_s = self._deadline_s()
         self._last_failure = _NOT_LEADING if isinstance(error, LeaderRequired) else str(error)
-        # Always try a new leader once, even if the deadline expired while waiting for the old one.
+        # Always try a new leader once, even if the deadline expired while waiting for the old leader.
         if asyncio.get_running_loop().time() >= self._until_s and self._leader.locate() == tried:
             raise self._failure() from error
         has_moved = await self._leader.wait_for_move(tried, self._pause_s)
         self._pause_s = _MIN_BACKOFF_S if has_moved else min(self._pause_s * 2, _MAX_BACKOFF_S)
 
     def _deadline_s(self) -> float:
-        """Returns when to stop waiting for a leader: before the call's own deadline, so that the caller learns why."""
+        """Returns the event loop time at which to stop waiting for a leader.
+
+        It is earlier than the call's own deadline, so that the caller gets an explanation instead of a timeout.
+        """
         wait_s = self._wait_s
         remaining_s = self._context.time_remaining()
         if remaining_s is not None:
@@ -90,18 +106,23 @@ class _LeaderSearch:
 
 
 class _RepeatableRequests:
-    """The requests of a stream. Only the first is kept, so a caller cannot fill the memory."""
+    """Wraps the requests of a forwarded stream so that a retry can replay them from the start.
+
+    Only the first request is buffered, so that a caller cannot fill the memory. Once a second request has been passed
+    on, the stream cannot be retried.
+    """
 
     def __init__(self, first: bytes, others: AsyncIterator[bytes]) -> None:
         self._first = first
         self._others = others
-        # Cancelling a read would break the caller's stream, so this one outlasts a failed attempt.
+        # Cancelling a read would break the caller's stream, so this read is a separate task that outlasts a failed
+        # attempt.
         self._second = asyncio.ensure_future(anext(others, None))
         #: Whether another attempt can start from the beginning.
         self.is_repeatable = True
 
     async def from_start(self) -> AsyncIterator[bytes]:
-        """Yields the requests for one attempt."""
+        """Yields the stream's requests from the first, for one attempt to forward the call."""
         yield self._first
         second = await asyncio.shield(self._second)
         if second is None:
@@ -112,12 +133,18 @@ class _RepeatableRequests:
             yield request
 
     def close(self) -> None:
-        """Ends the read that may still wait."""
+        """Cancels the read of the caller's second request, if it is still pending."""
         self._second.cancel()
 
 
 async def _first_request(requests: AsyncIterator[bytes]) -> bytes:
-    """Nobody has authorised the call yet, so it must not be able to wait for ever."""
+    """Reads the first request of a streaming call, with a timeout.
+
+    The call has not been authorised yet, so it must not be able to stay open for ever.
+
+    Raises:
+        InvalidArgument: no request arrived in time.
+    """
     try:
         async with asyncio.timeout(defaults.NODE_CALL_TIMEOUT_MS / 1000):
             return await anext(requests)
@@ -151,7 +178,7 @@ class Forwarder:
     # ---- unary calls ---------------------------------------------------------------------------------
 
     async def unary(self, method: Method, request: bytes, context: _Context, *, local: LocalHandler) -> bytes:
-        """Runs a unary call on the leader, waiting briefly for one if necessary.
+        """Runs a unary call on the leader and returns the serialised response. Waits briefly if there is no leader.
 
         Args:
             method: the method to call.
@@ -199,13 +226,17 @@ class Forwarder:
     async def stream(
         self, method: Method, requests: AsyncIterator[bytes], context: _Context, *, local: LocalStreamHandler
     ) -> AsyncGenerator[bytes]:
-        """Works like `unary` for a stream. It is retried only while nothing but its first request has been passed on.
+        """Runs a streaming call on the leader, and yields its serialised responses.
+
+        It waits briefly if there is no leader. If this manager becomes the leader, `local` serves the call and writes
+        to `context` itself. The call is retried only while nothing but its first request has been passed on.
 
         Raises:
             Unavailable: no leader accepted the call in time and it had no effect, or a read was interrupted.
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
-        # If a refusal overtakes the caller's first request, gRPC reports an internal error to it instead.
+        # Read the first request before anything can fail. If a refusal overtakes that request, gRPC reports an internal
+        # error to the caller instead.
         first = await _first_request(requests)
         search = _LeaderSearch(self._leader, method, context, self._wait_s)
         with closing(_RepeatableRequests(first, requests)) as repeatable:
@@ -238,7 +269,10 @@ class Forwarder:
         has_answered = False
 
         async def wait_until_replaced() -> None:
-            """A frozen or partitioned leader leaves the stream open and silent."""
+            """Returns when another manager has become the leader, so that the stream to the old leader is cancelled.
+
+            A frozen or partitioned leader would otherwise leave the stream open and silent.
+            """
             await self._leader.wait_until_replaced(address)
             if not has_answered:  # a refusal may be on its way, which allows another attempt
                 await asyncio.sleep(_FORMER_LEADER_WAIT_S)
@@ -268,7 +302,7 @@ class Forwarder:
     # ---- error handling ------------------------------------------------------------------------------
 
     def _raise_call_error(self, method: Method, address: str, error: grpc.aio.AioRpcError) -> NoReturn:
-        """Raises the appropriate error for a failed call.
+        """Translates the gRPC error of a call that was forwarded to the leader, and raises the result.
 
         Raises:
             _RetryableError: the call had no effect.

@@ -26,11 +26,11 @@ _Context = Any
 
 
 class ForwardingInterceptor(Interceptor):
-    """The interceptor that forwards leader-only calls.
+    """The gRPC interceptor with which a follower forwards leader-only calls to the leader.
 
     Args:
         leader: tracks the current leader.
-        forwarder: proxies calls to it.
+        forwarder: proxies calls to the leader.
         leader_check: confirms leadership for calls that are served locally.
     """
 
@@ -44,7 +44,7 @@ class ForwardingInterceptor(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Returns the handler that serves the call."""
+        """Returns the handler for an incoming call: the local servicer's, or a handler that forwards to the leader."""
         local = await continuation(handler_call_details)
         method = method_at(str(handler_call_details.method))
         if local is None or method.served_by is ServedBy.HERE:
@@ -99,7 +99,10 @@ def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
 
 
 class _DecodingContext:
-    """Lets a local handler read and write its messages on a call that was accepted for forwarding, as bytes."""
+    """Wraps the gRPC context of a call that carries raw bytes, so that a local handler can use decoded messages.
+
+    This is needed when a stream was accepted for forwarding, but this manager has since become the leader.
+    """
 
     def __init__(self, local: Any, requests: AsyncIterator[bytes], context: _Context) -> None:
         self._local = local
@@ -110,11 +113,11 @@ class _DecodingContext:
         return getattr(self._context, name)
 
     async def read(self) -> Any:
-        """Returns the next request, or `END_OF_STREAM`."""
+        """Returns the caller's next request, decoded, or `END_OF_STREAM`."""
         return await anext(self.requests, END_OF_STREAM)
 
     async def write(self, response: Any) -> None:
-        """Sends a response."""
+        """Serialises a response and sends it to the caller."""
         await self._context.write(self._local.response_serializer(response))
 
 
@@ -130,7 +133,11 @@ def _as_byte_stream(local: Any) -> LocalStreamHandler:
 
 
 def _leader_only(local: Any, leader: LeaderTracker) -> Any:
-    """Returns a handler for a forwarded call. A follower rejects the call and marks it as safe to retry."""
+    """Returns the handler for a call that another manager has forwarded to this manager.
+
+    If this manager is not the leader, the handler rejects the call and marks it as safe to retry. For a stream, the
+    handler always rejects the call.
+    """
 
     async def refuse(context: _Context) -> None:
         context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))

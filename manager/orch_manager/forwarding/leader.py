@@ -18,7 +18,7 @@ _POLL_S: Final = 0.05
 
 @dataclass(frozen=True, slots=True)
 class LeaderLocation:
-    """The location of the leader."""
+    """Where the leader is: on this manager, or at another manager's address."""
 
     #: Whether this manager is the leader and runs the control loops and dispatcher.
     here: bool
@@ -55,14 +55,17 @@ class LeaderTracker:
         changed.set()
 
     def postpone(self, reason: str, advice: str) -> None:
-        """Records why this manager is elected but does not start its leader services, until the next change."""
+        """Records why this manager has won the election, but does not start its leader services yet.
+
+        Until the next `changed`, calls that find no leader fail with this reason and advice.
+        """
         self._postponement = (reason, advice)
         if self._lost_at_s is None:
             self._lost_at_s = self._clock.monotonic_s()
 
     @property
     def is_postponed(self) -> bool:
-        """Whether this manager is elected, but the cluster still has no working leader."""
+        """Whether this manager has won the election but has not started its leader services, because of `postpone`."""
         return self._postponement is not None and self._status().role is Role.LEADER
 
     @property
@@ -81,7 +84,7 @@ class LeaderTracker:
         return LeaderLocation(here=False, address=address) if address else None
 
     def missing_for_s(self) -> float:
-        """Returns the seconds since the leader was lost, or 0 if there is one."""
+        """Returns the seconds for which this manager has known no working leader, or 0 if there is a leader."""
         return 0.0 if self._lost_at_s is None else max(0.0, self._clock.monotonic_s() - self._lost_at_s)
 
     def addresses(self) -> list[str]:
@@ -116,7 +119,7 @@ class LeaderTracker:
             await self._wait_for(changed)
 
     async def changes(self, *, known: bool) -> None:
-        """Waits until the leader is lost if `known` is set, or until one is found otherwise."""
+        """Waits until the leader is lost (if `known` is true), or until a leader is found (if it is false)."""
         while (self.locate() is not None) is known:
             # Polling is needed only while the address is unknown.
             await (self._changed.wait() if known else self._wait_for(self._changed))
@@ -131,7 +134,7 @@ class LeaderTracker:
             pass
 
     def no_leader_reason(self, caller: Caller) -> tuple[str, str]:
-        """Returns why there is no leader, and what to do about it."""
+        """Returns (reason, advice): why the cluster has no leader, and what `caller` can do about it."""
         status = self._status()
         if status.problem is not None:
             return explain(status.problem, caller)
@@ -140,11 +143,11 @@ class LeaderTracker:
         return self._datastore.quorum.no_leader(sum(member.suffrage is Suffrage.VOTER for member in status.members))
 
     def no_leader_error(self, what: str, caller: Caller, last_failure: str = "") -> Unavailable:
-        """Returns the error for a call that could not reach a leader.
+        """Returns the `Unavailable` error for a call that could not reach a leader, with the likely cause.
 
         Args:
             what: the first part of the message.
-            caller: who will read it.
+            caller: who will read the message.
             last_failure: why the last attempt failed.
         """
         if failure := self._status().failure:

@@ -21,7 +21,7 @@ _STATELESS_ERRORS: Final = (Unavailable, OutcomeUnknown, Unauthenticated)
 
 
 class LeaderCheck:
-    """A wrapper for handlers that confirms leadership before they respond.
+    """Wraps API handlers so that a deposed leader cannot respond with stale state.
 
     Args:
         status: returns the status of the datastore.
@@ -33,7 +33,10 @@ class LeaderCheck:
         self._read_barrier = read_barrier
 
     def wrap(self, handler: _Handler) -> _Handler:
-        """Wraps a handler so that leadership is confirmed whenever it writes nothing."""
+        """Wraps an API handler so that a quorum confirms leadership before a call that wrote nothing is answered.
+
+        This also applies to errors that depend on the stored state, such as "not found".
+        """
 
         async def handle(request: Any, context: Any) -> Any:
             term = self._status().term

@@ -14,14 +14,14 @@ from orch_support import loggers
 
 _log = loggers.get("members")
 _TIMEOUT_S: Final = defaults.PROPOSAL_TIMEOUT_MS / 1000
-#: How long a change waits for the one before it, and for a new leader's first entry.
+#: How long a change is retried while the previous change, or a new leader's first log entry, is still pending.
 _RETRY_TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 0.02
 _TRANSFER_TIMEOUT_S: Final = 2.0
 
 
 class MembershipChanger:
-    """Serialises the membership changes of a datastore."""
+    """Applies Raft membership changes to a datastore one at a time, and transfers leadership."""
 
     def __init__(self, datastore: Datastore) -> None:
         self._datastore = datastore
@@ -31,7 +31,7 @@ class MembershipChanger:
         self.on_attempt: Callable[[], None] = lambda: None
 
     async def apply(self, action: MembershipAction, member: Member) -> None:
-        """Applies one membership change. The caller must hold the lock.
+        """Applies one Raft membership change, and retries transient refusals. The caller must hold `lock`.
 
         Raises:
             MembershipError: the change was rejected and had no effect.
@@ -52,7 +52,9 @@ class MembershipChanger:
                 self.on_attempt()
 
     async def transfer_leadership(self, excluded: Collection[str] = ()) -> bool:
-        """Transfers leadership to the most up-to-date voter. Returns False on a follower or without a candidate.
+        """Transfers leadership to the most up-to-date reachable voter, and returns whether it did.
+
+        Returns False if this manager is not the leader, or no other voter is eligible.
 
         Args:
             excluded: the IDs of nodes that must not become leader.

@@ -1,4 +1,4 @@
-"""Serves `orch.v1.Raft`: the membership calls of both datastores, and the replication of the embedded one."""
+"""Serves the `orch.v1.Raft` API: membership calls for both datastores, and replication for the embedded datastore."""
 
 # ruff: noqa: N802 -- gRPC names the methods
 
@@ -43,7 +43,7 @@ _DIAL_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 
 
 class MembershipHandler(RaftServicer):
-    """The handler for membership requests from other managers.
+    """The gRPC servicer for other managers' requests to join, and for their Raft messages.
 
     Args:
         store: the cluster state and its datastore.
@@ -90,7 +90,10 @@ class MembershipHandler(RaftServicer):
     # ---- join ----------------------------------------------------------------------------------------
 
     async def GetDatastore(self, request: raft.GetDatastoreRequest, context: _Context) -> raft.GetDatastoreResponse:
-        """Tells a manager where the state is kept, and gives it the encryption key.
+        """Tells a joining manager which datastore the cluster uses.
+
+        For etcd, the response has the connection settings and the encryption key. For the embedded datastore, it is
+        empty.
 
         Raises:
             OrchError: the node's desired role is not manager, or no leader confirms that it is.
@@ -107,7 +110,9 @@ class MembershipHandler(RaftServicer):
         return raft.GetDatastoreResponse(access=access, unlock_key=current_key(self._store.all(Cluster)))
 
     async def Join(self, request: raft.RaftJoinRequest, context: _Context) -> raft.RaftJoinResponse:
-        """Adds a manager as a learner. The reconciler promotes it to voter once it has caught up.
+        """Adds a manager to the Raft group as a learner, or updates the address of an existing member.
+
+        The reconciler promotes a learner to voter once it has caught up.
 
         Raises:
             OrchError: the node has not been promoted, is too old or unreachable, or has an unusable member ID.
@@ -155,7 +160,8 @@ class MembershipHandler(RaftServicer):
             return
         for other in status.members:
             if other.node_id == member.node_id:
-                # The node has lost its state, so its earlier acknowledgements no longer hold.
+                # The node has a new member ID, so it has lost its state. Its old member's acknowledgements are no
+                # longer valid, and that member must go.
                 reason = self._roles.removal_problem(self._store, member.node_id)
                 if reason:
                     raise FailedPrecondition(
@@ -179,7 +185,9 @@ class MembershipHandler(RaftServicer):
             ) from error
 
     async def Probe(self, request: raft.RaftProbeRequest, context: _Context) -> raft.RaftProbeResponse:
-        """Confirms that an address leads to this manager, even before it is a member.
+        """Confirms that this manager has the requested member ID, even before it is a Raft member.
+
+        The leader calls this to check that a joining manager is reachable at its advertised address.
 
         Raises:
             NotFound: this manager has another member ID.
@@ -191,7 +199,11 @@ class MembershipHandler(RaftServicer):
 
 
 def _reachable_address(text: str, context: _Context, what: str) -> Address:
-    """Returns a joining manager's advertised address, or its peer address if it advertises a wildcard."""
+    """Returns the address at which to reach a joining manager.
+
+    This is its advertised address, `text`. If that is a wildcard such as 0.0.0.0, the connection's source IP is used
+    with the advertised port.
+    """
     address = parse_address(text, "the joiner's address")
     if not address.is_unspecified:
         return address

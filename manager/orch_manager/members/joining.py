@@ -1,4 +1,7 @@
-"""Asks other managers for the datastore, for membership or for an update of the address, until it succeeds."""
+"""The client side of joining the managers, which retries each request until it succeeds.
+
+A manager asks the existing managers which datastore to use, and to add it as a member or update its address.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +34,12 @@ _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 async def fetch_datastore(
     managers: Sequence[Address], identity: IdentitySource, on_failure: Callable[[str, str], None]
 ) -> GetDatastoreResponse:
-    """Asks the managers in turn where the state is kept, until one answers.
+    """Asks the managers which datastore the cluster uses, and returns the first answer.
+
+    It tries them in rotation, with backoff, and never gives up.
 
     Args:
-        managers: their addresses; at least one.
+        managers: the managers' addresses; at least one.
         identity: this node's certificate.
         on_failure: receives the reason and the advice after each failure.
     """
@@ -84,7 +89,7 @@ class JoinClient:
         return member is not None and member.address == str(self._address)
 
     def _awaits_datastore(self) -> bool:
-        """Returns whether the members are still unknown. On etcd, they are until the state has been read."""
+        """Returns whether this manager uses etcd and has not read the state yet, and so does not know the members."""
         status = self._datastore.status()
         return status.external is not None and not status.applied_index
 
@@ -93,11 +98,15 @@ class JoinClient:
         own = own_member(status)
         known = [parse_address(member.address) for member in status.members if member.address and member != own]
         others = [item for item in dict.fromkeys((*self._first, *known)) if item != self._address]
-        # A member whose address changed tries itself first: if it is the leader, the others cannot forward to it yet.
+        # A member whose address has changed tries itself first: if it is the leader, the other managers cannot forward
+        # to it yet.
         return others if own is None else [self._address, *others]
 
     async def run(self) -> None:
-        """Retries until this manager is a member with its current address, or knows no manager to contact."""
+        """Asks the managers to add this manager to the Raft group, or to update its address, retrying with backoff.
+
+        Returns once this manager is a member with its current address, or knows no manager to contact.
+        """
         pause_s = _MIN_BACKOFF_S
         attempt = 0
         while self._awaits_datastore():  # noqa: ASYNC110

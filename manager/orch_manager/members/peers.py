@@ -1,4 +1,4 @@
-"""Requests to other managers, made on behalf of the current caller."""
+"""A manager's requests to other managers, most of them made on behalf of the current API caller."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from orch_rpc.errors import Unavailable, rpc_errors
 
 
 class Peers:
-    """The other managers, reached through the channel that `channel_to` returns for an address."""
+    """A client for the other managers' `Control` API. `channel_to` returns the gRPC channel for an address."""
 
     def __init__(self, channel_to: Callable[[Address], grpc.aio.Channel]) -> None:
         self._channel_to = channel_to
 
     async def cluster_info(self, address: str) -> ClusterInfoResponse:
-        """Returns the leader's view of the cluster.
+        """Asks the leader at `address` for its view of the cluster, on behalf of the current caller.
 
         Raises:
             OrchError: the leader did not answer.
@@ -45,7 +45,7 @@ class Peers:
             )
 
     async def audit_log(self, address: str, request: AuditLogRequest) -> AuditLogResponse:
-        """Returns a page of a manager's audit records.
+        """Returns a page of audit records from the manager at `address`, on behalf of the current caller.
 
         Raises:
             OrchError: the manager did not answer.
@@ -56,7 +56,11 @@ class Peers:
             )
 
     async def events(self, address: str, request: EventsRequest) -> AsyncGenerator[ClusterEvent]:
-        """Yields a manager's events, in this manager's own name. Raises `OrchError` if it stops answering."""
+        """Yields events from the manager at `address`, authenticated as this manager rather than as an API caller.
+
+        Raises:
+            OrchError: the other manager has stopped answering.
+        """
         call = ControlStub(self._channel_to(parse_address(address))).Events(request)
         timeout_s = defaults.NODE_CALL_TIMEOUT_MS / 1000
         try:

@@ -11,7 +11,7 @@ from orch_proto.objects_pb2 import Node
 
 
 class Roles:
-    """The quorum checks for promoting and demoting nodes."""
+    """Checks whether a node can be promoted or demoted without endangering the quorum, and gives advice about it."""
 
     def __init__(self, datastore: Datastore) -> None:
         self._datastore = datastore
@@ -21,7 +21,7 @@ class Roles:
         return next((member for member in members_of(self._datastore) if member.member.node_id == node_id), None)
 
     def removal_problem(self, reader: StoreReader, node_id: str) -> str:
-        """Returns why a manager cannot leave Raft now, or an empty string.
+        """Returns why a manager cannot be removed from the Raft group now, or an empty string if it can.
 
         Managers that are already being demoted count as removed.
         """
@@ -36,13 +36,16 @@ class Roles:
         return self._datastore.quorum.removal_problem(remaining, member.member.raft_id)
 
     def advice(self, reader: StoreReader) -> list[str]:
-        """Returns warnings about the desired number of managers."""
+        """Returns a warning if the desired number of managers is a poor size for a quorum, or else an empty list."""
         managers = sum(should_be_manager(node) for node in reader.find(Node, manages=True))
         warning = self._datastore.quorum.size_warning(managers)
         return [warning] if warning else []
 
     def certificate_advice(self, *, is_promoted: bool) -> list[str]:
-        """Returns what to do about the client certificate for etcd of a promoted or demoted node, if it needs one."""
+        """Returns advice about the etcd client certificate of a node that has been promoted or demoted.
+
+        The list is empty if the cluster uses no such certificates.
+        """
         access = datastore_access(self._datastore)
         if access is None or not access.spec.cert_file:
             return []

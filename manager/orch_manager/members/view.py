@@ -14,24 +14,24 @@ class MemberView:
 
     member: Member
     is_leader: bool
-    #: Whether it responded within an election timeout. A follower sets this only for itself and the leader.
+    #: Whether the member responded within an election timeout. A follower sets this only for itself and the leader.
     reachable: bool
-    #: The last index known to be on its disk, or 0 if unknown.
+    #: The last log index known to be on the member's disk, or 0 if unknown.
     match: int
 
     @property
     def votes(self) -> bool:
-        """Whether it is a voter."""
+        """Whether the Raft member is a voter, rather than a learner."""
         return self.member.suffrage is Suffrage.VOTER
 
     @property
     def quorum_status(self) -> MemberStatus:
-        """The fields needed for quorum arithmetic."""
+        """The member's ID, vote and reachability, in the form that the quorum calculations take."""
         return MemberStatus(self.member.raft_id, votes=self.votes, reachable=self.reachable)
 
 
 def members_of(datastore: Datastore) -> list[MemberView]:
-    """Returns all members as this manager sees them."""
+    """Returns all Raft members, with their reachability and replication progress as this manager sees them."""
     status = datastore.status()
     peers = {peer.raft_id: peer for peer in status.peers}
     views = []
@@ -48,10 +48,10 @@ def members_of(datastore: Datastore) -> list[MemberView]:
 
 
 def own_member(status: DatastoreStatus) -> Member | None:
-    """Returns this manager's member, or None if it has not joined or was removed."""
+    """Returns this manager's own entry among the Raft members, or None if it has not joined or was removed."""
     return next((member for member in status.members if member.raft_id == status.member_id), None)
 
 
 def is_leader(status: DatastoreStatus) -> bool:
-    """Returns whether this member is the leader, as Raft sees it."""
+    """Returns whether this manager is the Raft leader, whether or not it has started its leader services."""
     return status.role is Role.LEADER

@@ -1,9 +1,10 @@
-"""Replaces the contents of a manager's state directory, in steps that survive a crash.
+"""Replaces the contents of a manager's state directory during a datastore migration, in crash-safe steps.
 
 DIR/next/       the next datastore's files. `plan` is written last; without it they are leftovers
-DIR/incoming/   the same once the old datastore's files are gone
-DIR/obsolete/   one file for each state in etcd that is still to be erased
-DIR.retired     this node's member IDs on former datastores. It is outside, so that it outlives a copy put back
+DIR/incoming/   the same files, once the old datastore's files are gone
+DIR/obsolete/   one file for each cluster state in etcd that is still to be erased
+DIR.retired     this node's member IDs on former datastores. It is outside DIR, so that it survives if
+                an old copy of DIR is restored
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _Message = TypeVar("_Message", DatastoreAccess, StagedMigration)
 
 
 class StateDirectory:
-    """A manager's state directory. All methods block, and raise OSError if the disk fails."""
+    """Stages, switches and discards the datastore files in a manager's state directory during a migration.
+
+    All methods block, and raise `OSError` if the disk fails.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -35,7 +39,11 @@ class StateDirectory:
         self._retired = path.with_name(f"{path.name}.retired")
 
     def stage(self, staged: StagedMigration, write: Callable[[Path], None]) -> None:
-        """Has `write` create the next datastore's directory."""
+        """Prepares the next datastore's files in `DIR/next`, by calling `write` with that path.
+
+        The plan, `staged`, is written last and marks the directory as complete. After an error, the directory is
+        removed.
+        """
         try:
             write(self._next)
             write_file(self._next / _PLAN, staged.SerializeToString())
@@ -44,15 +52,16 @@ class StateDirectory:
             raise
 
     def discard(self, staged: StagedMigration) -> None:
-        """Removes what was staged."""
+        """Deletes the files staged for a failed migration, and notes that its target state in etcd must be erased."""
         self._mark_obsolete(staged.new_access)
         remove_file(self._next / _PLAN)
         shutil.rmtree(self._next)
 
     def switch(self, staged: StagedMigration) -> None:
-        """Replaces the files of the stopped datastore with the staged ones.
+        """Replaces the files of the old datastore, which must be stopped, with the staged files.
 
-        After the first step, `recover` resumes it.
+        The first step records the old member ID as retired. If the manager crashes after that, `recover` completes the
+        switch.
         """
         retired = self.retired_ids() | {staged.old_member_id}
         write_file(self._retired, "".join(f"{member_id}\n" for member_id in sorted(retired)).encode())
@@ -70,7 +79,10 @@ class StateDirectory:
         self._move_in()
 
     def recover(self) -> StagedMigration | None:
-        """Completes an interrupted switch. Returns the migration whose outcome is still unknown, if there is one."""
+        """Cleans up after a restart: completes an interrupted switch, and removes incompletely staged files.
+
+        Returns the staged migration whose outcome is still unknown, or None if there is none.
+        """
         if self._incoming.exists():
             self._move_in()
         staged = _read(self._next / _PLAN, StagedMigration)
@@ -83,17 +95,17 @@ class StateDirectory:
         return None
 
     def retired_ids(self) -> set[int]:
-        """Returns the member IDs that this node had before its migrations."""
+        """Returns the Raft member IDs that this node had on the datastores that it has migrated away from."""
         words = self._retired.read_bytes().split() if self._retired.exists() else []
         return {int(word) for word in words if word.isdigit()}
 
     def obsolete_states(self) -> list[DatastoreAccess]:
-        """Returns the states in etcd that are still to be erased."""
+        """Returns the access details of the cluster states that migrations have left in etcd, still to be erased."""
         states = (_read(path, DatastoreAccess) for path in self._obsolete.glob("[!.]*"))
         return [access for access in states if access.state_id]
 
     def mark_erased(self, access: DatastoreAccess) -> None:
-        """Removes a state from `obsolete_states`."""
+        """Records that an obsolete cluster state has been erased from etcd, so that `obsolete_states` omits it."""
         remove_file(self._obsolete / access.state_id.encode().hex())
 
     def _mark_obsolete(self, access: DatastoreAccess) -> None:
@@ -112,7 +124,7 @@ class StateDirectory:
 
 
 def _read(path: Path, kind: type[_Message]) -> _Message:
-    """Returns the message in a file, or an empty one if the file is missing or damaged."""
+    """Returns the protobuf message in a file, or an empty message if the file is missing or damaged."""
     try:
         return kind.FromString(path.read_bytes())
     except (FileNotFoundError, DecodeError):

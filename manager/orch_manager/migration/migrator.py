@@ -1,4 +1,4 @@
-"""The leader's part in a migration."""
+"""Coordinates a migration to another datastore on the leader, by telling each manager which step to run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ _STEP_TIMEOUT_S: Final = defaults.MIGRATION_STEP_TIMEOUT_MS / 1000
 
 
 class Migrator:
-    """The handler of `Control.Migrate`. It may be cancelled at any point: the participants do the rest."""
+    """The handler of `Control.Migrate`, which moves the cluster's state to another datastore.
+
+    It may be cancelled at any point, because each manager's `Participant` completes or discards the migration on its
+    own.
+    """
 
     def __init__(self, store: Store, participant: Participant, leases: Leases) -> None:
         self._leases = leases
@@ -42,7 +46,9 @@ class Migrator:
         self._lock = asyncio.Lock()
 
     async def migrate(self, request: control.MigrateRequest) -> control.MigrateResponse:
-        """Moves the state unless it is there already, and waits until all managers use it.
+        """Moves the cluster's state to the requested datastore, and waits until all managers use it.
+
+        If the state is already there, only the managers' connection settings are updated.
 
         Raises:
             OutcomeUnknown: the switch may have happened, but not all managers have confirmed it.
@@ -51,11 +57,11 @@ class Migrator:
         async with self._lock, self._leases.paused(_WHAT):
             target = MigrationTarget(spec=request.datastore, keep_compaction=request.keep_compaction)
             spec = self._participant.own_spec(target)
-            if target.spec.ca_file:  # Other managers may lack the file.
+            if target.spec.ca_file:  # Send the CA itself, because other managers may lack the file.
                 with _refusing_datastore():
                     target.spec.ca_pem = provisioning.new_access(spec).spec.ca_pem
             with translate_errors(_WHAT):
-                async with self._store.paused():  # This confirms the leadership, and ends any earlier attempt.
+                async with self._store.paused():  # Pausing confirms the leadership, and ends any earlier attempt.
                     members = self._managers()
             found = {each.state_id for each in await self._everyone(members, MigrationStep(check=target))}
             access = datastore_access(self._store.datastore)
@@ -74,7 +80,13 @@ class Migrator:
             )
 
     def _managers(self) -> Sequence[Member]:
-        """Returns the members. One that is joining would be left behind on the old datastore, so there must be none."""
+        """Returns the Raft members, after checking that no promotion or demotion is under way.
+
+        A manager that is still joining would be left behind on the old datastore.
+
+        Raises:
+            FailedPrecondition: a node's promotion or demotion is not complete.
+        """
         members = self._store.datastore.status().members
         voters = {member.node_id for member in members if member.suffrage is Suffrage.VOTER}
         desired = {node.id for node in self._store.find(Node, manages=True) if should_be_manager(node)}
@@ -89,7 +101,10 @@ class Migrator:
         return members
 
     async def _switch(self, target: MigrationTarget, *, overwrite: bool) -> Sequence[Member]:
-        """Prepares the new datastore and retires the old one. Returns the members of the new one."""
+        """Pauses writes, copies the state to the new datastore, and retires the old datastore's log.
+
+        Each manager then switches on its own. Returns the members of the new datastore, which have new IDs.
+        """
         store = self._store
         spec = self._participant.own_spec(target)
         with translate_errors(_WHAT), _refusing_datastore():
@@ -109,7 +124,7 @@ class Migrator:
                 )
                 write_state = store.snapshot()
                 _log.info("migration.paused", index=index, to=",".join(target.spec.endpoints) or "embedded")
-                # Staging comes first, because its files say what to erase if this manager dies.
+                # Stage before copying, because the staged files say what to erase from etcd if this manager dies.
                 await self._everyone(old, MigrationStep(stage=plan))
                 if plan.HasField("access"):
                     await provisioning.create_state(
@@ -124,13 +139,20 @@ class Migrator:
                     _log.info("migration.copied", index=index)
                     found = {each.state_id for each in await self._everyone(old, MigrationStep(check=target))}
                     _require_one_etcd(found, plan.access.state_id)
-                with suppress(ProposalOutcomeUnknown):  # `_finish` finds out.
+                with suppress(ProposalOutcomeUnknown):  # `_finish` determines the outcome.
                     await store.retire(index)
                     _log.info("migration.retired", index=index, valid=store.is_retired)
         return membership.members
 
     async def _finish(self, members: Sequence[Member]) -> list[str]:
-        """Waits until all managers are these members and their leader has written. Returns warnings."""
+        """Waits until all managers use the datastore that has these `members`, and its leader has written to it.
+
+        Returns warnings for the user.
+
+        Raises:
+            Unavailable: the migration has failed, and the cluster stays on its old datastore.
+            OutcomeUnknown: not all managers have confirmed the switch in time.
+        """
         deadline_s = asyncio.get_running_loop().time() + _STEP_TIMEOUT_S
         step = MigrationStep(finish=True)
         problem = "no manager leads"
@@ -154,10 +176,10 @@ class Migrator:
         raise OutcomeUnknown(what, problem, advice)
 
     async def _everyone(self, members: Sequence[Member], step: MigrationStep) -> list[MigrationStatus]:
-        """Runs a step on all managers.
+        """Runs a migration step on all `members` concurrently, and returns their answers in no particular order.
 
         Raises:
-            FailedPrecondition: it failed on the managers that the error names.
+            FailedPrecondition: the step failed on the managers that the error names.
         """
         answers: list[MigrationStatus] = []
         failures: dict[tuple[str, str], list[str]] = defaultdict(list)

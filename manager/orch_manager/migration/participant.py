@@ -1,4 +1,8 @@
-"""Each manager's part in a migration: it stages its next directory, and then switches to it or discards it."""
+"""Each manager's part in a datastore migration.
+
+The manager stages the files of the next datastore, and then switches to them or discards them, depending on the
+outcome.
+"""
 
 from __future__ import annotations
 
@@ -42,18 +46,20 @@ from orch_support import loggers
 from orch_support.waiting import wait_for_event
 
 _log = loggers.get("migration")
-#: How often a manager that has staged a migration looks for its outcome.
+#: How often a manager that has staged a migration polls for its outcome.
 POLL_S: Final = 0.1
 _ERASE_RETRY_S: Final = 5.0
 _WHAT: Final = "cannot take part in the migration"
 
 
 class NoAnswer(Unavailable):
-    """A manager could not be reached, as opposed to having refused a step."""
+    """The error for a manager that could not be reached during a migration, as opposed to one that refused a step."""
 
 
 class Participant(MigrationServicer):
-    """The servicer of `orch.v1.Migration`, and the loop that acts on the outcome.
+    """Runs the steps of a datastore migration on this manager, and then switches datastores or discards the attempt.
+
+    It is the servicer of `orch.v1.Migration`, which the leader calls.
 
     Args:
         store: the cluster state. Its datastore must be a `ReplaceableDatastore`.
@@ -88,10 +94,12 @@ class Participant(MigrationServicer):
         self.lock = asyncio.Lock()
 
     def resume(self, unlock_key: bytes | None) -> None:
-        """Resumes a migration after a restart. The datastore must have started.
+        """Picks up a datastore migration that a restart of this manager interrupted, if there was one.
+
+        The datastore must have started.
 
         Raises:
-            StateMoved: the directory is a copy from before a migration.
+            StateMoved: the state directory is a copy from before a migration.
         """
         if self._datastore.status().member_id in self._directory.retired_ids():
             raise StateMoved(self._directory.path)
@@ -99,7 +107,11 @@ class Participant(MigrationServicer):
         self._unlock_key = unlock_key
 
     def own_spec(self, target: MigrationTarget) -> DatastoreSpec:
-        """Returns this manager's settings for a datastore. Raises `InvalidArgument` if they are not valid."""
+        """Returns this manager's settings for a migration's target datastore, with gaps filled from its own.
+
+        Raises:
+            InvalidArgument: the resulting settings are not valid.
+        """
         return merged_spec(target, self._access().spec, self._client_certificate)
 
     def _access(self) -> DatastoreAccess:
@@ -108,11 +120,17 @@ class Participant(MigrationServicer):
     # ---- steps ---------------------------------------------------------------------------------------
 
     async def call(self, member: Member, step: MigrationStep, timeout_s: float) -> MigrationStatus:
-        """Runs a step on a manager, which may be this one. Raises `OrchError` if it fails."""
+        """Runs a migration step on a manager, which may be this manager, and returns that manager's status.
+
+        Raises:
+            NoAnswer: the manager could not be reached.
+            OrchError: the step failed.
+        """
         own = own_member(self._datastore.status())
         if self._dial is None or (own is not None and own.node_id == member.node_id):
             return await self.Step(step, None)
-        async with self._dial(member.address) as channel:  # A shared channel might be waiting to reconnect.
+        # A new channel, because a shared channel might be in its reconnect backoff.
+        async with self._dial(member.address) as channel:
             with rpc_errors("reach it"):
                 try:
                     return await MigrationStub(channel).Step(step, timeout=timeout_s)
@@ -122,7 +140,10 @@ class Participant(MigrationServicer):
                     raise NoAnswer("cannot reach it", error.details() or error.code().name) from error
 
     async def Step(self, request: MigrationStep, context: Any) -> MigrationStatus:  # noqa: N802  # gRPC method name
-        """Runs a step on this manager."""
+        """Runs a migration step on this manager, and returns its result with the member IDs that this manager knows.
+
+        A request without a step only asks for those IDs, which show which datastore this manager uses.
+        """
         del context
         response = MigrationStatus()
         try:
@@ -146,7 +167,10 @@ class Participant(MigrationServicer):
         return response
 
     async def _exclusively(self, change: Callable[[], Awaitable[Any]]) -> Any:
-        """Changes the directory. A thread cannot be cancelled, so this continues if the caller gives up."""
+        """Runs `change`, which modifies the state directory, under the lock and shielded from cancellation.
+
+        The change uses a thread, which cannot be cancelled, so it keeps the lock even if the caller gives up.
+        """
 
         async def run() -> Any:
             async with self.lock:
@@ -162,8 +186,12 @@ class Participant(MigrationServicer):
         return await provisioning.check_spec(self.own_spec(target), index=self._store.index)
 
     async def _configure(self, target: MigrationTarget) -> bool:
-        """Changes the settings, and waits until the datastore has read them. Returns whether they were different."""
-        spec = provisioning.new_access(self.own_spec(target)).spec  # with the CA, as the datastore has it
+        """Writes this manager's new connection settings for etcd, and waits until the datastore has loaded them.
+
+        Returns whether they differ from the previous settings.
+        """
+        # includes the CA, like the spec that the datastore reports
+        spec = provisioning.new_access(self.own_spec(target)).spec
         is_different = spec != self._access().spec
         await asyncio.to_thread(write_spec, self._directory.path, spec)
         async with asyncio.timeout(defaults.MIGRATION_STEP_TIMEOUT_MS / 1000):
@@ -222,7 +250,7 @@ class Participant(MigrationServicer):
     # ---- the outcome ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Acts on the outcome of each migration, until cancelled.
+        """Waits for the outcome of each staged migration, and switches or discards accordingly, until cancelled.
 
         Raises:
             StorageError, FatalError: the manager has no usable datastore, and must exit.
@@ -230,7 +258,7 @@ class Participant(MigrationServicer):
         if self._staged is None:
             status = self._datastore.status()
             if any(status.member_id in each.removed_ids for each in await self._ask(status.members) if each):
-                raise Removed(status.member_id)  # Its whole disk may be a copy from before a migration.
+                raise Removed(status.member_id)  # This manager's whole disk may be a copy from before a migration.
         while True:
             if self._staged is not None:
                 await self._resolve(self._staged)
@@ -244,8 +272,9 @@ class Participant(MigrationServicer):
     async def _resolve(self, staged: StagedMigration) -> None:
         members = membership_from_proto(staged.membership).members
         with suppress(ProposalError):
-            await self._write_if_leading()  # This waits for the end of the pause, and then settles the outcome.
-        # The old datastore may have lost its quorum to those who have switched.
+            # On the leader, this write waits until writes resume, and then decides the migration's outcome.
+            await self._write_if_leading()
+        # Ask the other managers, because the old datastore may have lost its quorum when they switched.
         answers = [] if self._store.is_retired else await self._ask(members)
         in_use = {member_id for each in answers if each for member_id in each.member_ids}
         has_any_switched = any(member.raft_id in in_use for member in members)
@@ -266,7 +295,10 @@ class Participant(MigrationServicer):
         return self._open_datastore(self._unlock_key)
 
     async def _discard_if_overtaken(self) -> None:
-        """Discards a staged migration once the old log has another entry, after which it cannot be retired."""
+        """Discards the staged migration if the old datastore has committed another entry since it was staged.
+
+        The old log can then no longer be retired at the staged index, so the migration has failed.
+        """
         staged = self._staged
         if staged is not None and self._store.index > staged.index:
             await asyncio.to_thread(self._directory.discard, staged)
@@ -285,14 +317,17 @@ class Participant(MigrationServicer):
     # ---- old data in etcd ----------------------------------------------------------------------------
 
     async def keep_erasing(self) -> None:
-        """Retries `erase_obsolete` until cancelled."""
+        """Erases the cluster states that migrations leave in etcd, and retries after failures, until cancelled."""
         while True:
             self._may_erase.clear()
             await self.erase_obsolete()
             await wait_for_event(self._may_erase, _ERASE_RETRY_S if self._directory.obsolete_states() else None)
 
     async def erase_obsolete(self) -> str:
-        """Erases the states that migrations have left in etcd. Returns a warning if that fails."""
+        """Erases the cluster states that migrations have left in etcd, once all managers use the same datastore.
+
+        Returns a warning if erasing has failed, and otherwise an empty string.
+        """
         warning = ""
         for access in self._directory.obsolete_states():
             status = self._datastore.status()
@@ -300,7 +335,7 @@ class Participant(MigrationServicer):
             if not answers or not all(each and status.member_id in each.member_ids for each in answers):
                 break  # A manager may still need the old log to learn the outcome.
             try:
-                access.encryption_key = Keyring.generate().format()  # Any key will do.
+                access.encryption_key = Keyring.generate().format()  # Erasing works with any key.
                 await provisioning.erase_state(access)
                 await asyncio.to_thread(self._directory.mark_erased, access)
             except (ExternalDatastoreError, OSError) as error:

@@ -1,4 +1,4 @@
-"""Combines the settings that a migration names with those that a manager has."""
+"""Merges the etcd settings that the user gives for a migration with a manager's current settings."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from orch_rpc.errors import InvalidArgument
 
 
 def merged_spec(target: MigrationTarget, current: DatastoreSpec, joined_with: tuple[str, str]) -> DatastoreSpec:
-    """Returns a manager's settings for the target, which are empty for the embedded datastore.
+    """Returns the settings with which one manager connects to a migration's target datastore.
+
+    They are empty for the embedded datastore.
 
     Args:
-        target: what the user named.
-        current: the manager's present settings, which fill the gaps.
-        joined_with: the client certificate and key with which the node joined. They apply if it lacks the named ones.
+        target: the settings that the user has given.
+        current: the manager's present settings, which fill in what the user has left out.
+        joined_with: the paths of the client certificate and key with which the node joined. They are used if the
+            certificate that the user has named does not exist on this node.
 
     Raises:
         InvalidArgument: the result is not valid.

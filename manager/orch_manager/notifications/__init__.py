@@ -1,1 +1,1 @@
-"""Tells people when a problem appears and when it clears. See decision 63."""
+"""Sends notifications when a problem appears in the cluster, and when it clears. See decision 63."""

@@ -1,7 +1,8 @@
-"""Decides what each receiver hears. No I/O.
+"""Decides which notifications each receiver gets. No I/O.
 
-Each receiver has its own view of the problems and its own announcements. So it is notified of the end of exactly
-those problems that it was told about. What receivers have in common is stored once, with their IDs.
+Each receiver has its own view of the problems, and its own record of what was announced to it. So it is notified of the
+end of exactly those problems that it was told about. What several receivers have in common is stored once, with their
+IDs.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ def decide_for_all(
     cluster: Cluster,
     now_ms: int,
 ) -> tuple[NotificationRecord, dict[str, Timers]]:
-    """Returns a record with the announcements and only the new messages, and the running timers by receiver ID."""
+    """Decides for every receiver which problems to announce or to clear now, and builds the messages.
+
+    Returns the updated record, whose outbox has only the new messages, and the running timers by receiver ID.
+    """
     decisions = {}
     for each in receivers:
         own = NotificationRecord(open=_sent_to(each, record.open), cleared=_sent_to(each, record.cleared))
@@ -46,7 +50,11 @@ def decide_for_all(
 def _view_of(
     receiver: Receiver, problems: Sequence[ClusterProblem], announced: Collection[str]
 ) -> list[ClusterProblem]:
-    """Returns the problems that a receiver asks for. One that it knows stays, even if it becomes less severe."""
+    """Returns the problems that pass a receiver's filters for stacks and severity.
+
+    A problem that was already `announced` to the receiver stays, even if it has become less severe. If a problem's
+    cause is filtered out, the problem is attached to its root cause or stands alone.
+    """
     present = {each.key: each for each in problems}
     stacks = set(receiver.stacks)
     in_scope = present
@@ -54,7 +62,8 @@ def _view_of(
         in_scope = {key: _told_to_stacks(each) for key, each in present.items() if each.affected(stacks)}
     least = Severity.CRITICAL if receiver.only_critical else Severity.WARNING
     wanted = {key: each for key, each in in_scope.items() if each.severity >= least or key in announced}
-    # A stack's receivers are notified of its outage and its recovery, however long a cause outside it lasts.
+    # A cause outside a receiver's stacks does not count, so the receiver is told of its stacks' outage and recovery
+    # however long that cause lasts.
     causes = {key for key, each in wanted.items() if not stacks or each.stack in stacks}
     for key, problem in wanted.items():
         if problem.caused_by in causes or problem.caused_by not in present:
@@ -70,7 +79,11 @@ def _view_of(
 
 
 def _told_to_stacks(problem: ClusterProblem) -> ClusterProblem:
-    """The leader sees everything, so the full texts may name the objects of others."""
+    """Returns a problem with the texts meant for a receiver that is limited to some stacks.
+
+    Those texts come from the problem's `impact`, if it has one. The full texts may name the objects of other stacks,
+    because the leader sees everything.
+    """
     impact = problem.impact
     return replace(problem, summary=impact.summary, cause=impact.cause, advice=impact.advice) if impact else problem
 
@@ -80,7 +93,10 @@ def _sent_to(receiver: Receiver, announcements: Iterable[Announcement]) -> list[
 
 
 def _merged(by_receiver: Mapping[str, Sequence[_Addressed]]) -> list[_Addressed]:
-    """Returns each distinct item once, with the IDs of the receivers that have it."""
+    """Merges the receivers' lists of announcements or messages into one list without duplicates.
+
+    Each item's `receiver_ids` is set to the receivers that had the item.
+    """
     merged: dict[bytes, _Addressed] = {}
     for receiver_id, items in by_receiver.items():
         for item in items:

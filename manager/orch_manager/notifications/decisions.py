@@ -1,8 +1,9 @@
 """Decides which problems to announce and to clear, and when. No I/O.
 
-One failure causes many problems, and some pass on their own. A message for each would soon be ignored. So a problem
-must last before it is announced, and stay away before it is cleared. Its consequences share its message. Once one
-problem is due, those that soon would be join its message, and the same goes for clearing.
+One failure causes many problems, and some problems pass on their own. A message for each would soon be ignored. So
+problems are debounced: a problem must last before it is announced, and stay away before it is cleared. Its consequences
+share its message. Once one problem is due, the problems that would soon be due join its message, and the same applies
+to clearing.
 """
 
 from __future__ import annotations
@@ -18,35 +19,37 @@ from orch_model.status.problems import ClusterProblem, Severity
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Announcement, NotificationRecord
 
-#: The topics of a service that are not about whether it runs, and may last for days.
-#: "guards" and "login" are old words for access rules and forward auth, which stored problem keys still have.
+#: The topics (the last part of a problem's key) of service problems that are not about whether the service runs, and
+#: may last for days. "guards" and "login" are old words for access rules and forward auth, which stored problem keys
+#: still have.
 _SEPARATE_TOPICS: Final = ("certificate", RECONCILE_ERROR_TOPIC, "guards", "login", "maximum", "requests", "update")
 _SUMMARY_CHARACTERS: Final = 120
 
 
 class _Trend(Enum):
-    #: The concern has a problem that is news.
+    #: The concern has a problem that is new or has got worse, and is waiting to be announced.
     TROUBLED = auto()
-    #: It is free of its announced problems.
+    #: The concern's announced problems have gone away, and are waiting to be cleared.
     RECOVERED = auto()
 
 
-#: Since when each `_concern` has been troubled or has recovered.
+#: The debounce timers: since when, in Unix milliseconds, each concern (see `_concern`) has been in each trend.
 Timers = Mapping[tuple[str, _Trend], int]
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What to send, and what to remember."""
+    """The result of `decide` for one receiver: the problems to announce and to clear, and the state to keep."""
 
-    #: The problems of one message, each followed by its consequences.
+    #: The problems to announce in one message, each followed by its consequences.
     announce: Sequence[ClusterProblem]
-    #: The problems that one message declares over.
+    #: The announced problems to report as resolved, in one message.
     clear: Sequence[Announcement]
-    #: The new values of the record's fields.
+    #: The new values of `NotificationRecord.open` and `NotificationRecord.cleared`.
     open: Sequence[Announcement]
     cleared: Sequence[Announcement]
-    #: Only in memory: a new leader starts them again, which delays a message but cannot repeat one.
+    #: The debounce timers, which are kept only in memory. A new leader restarts them, which delays a message but cannot
+    #: repeat it.
     timers: Timers
 
 
@@ -58,7 +61,15 @@ def decide(
     *,
     all_problems: Sequence[ClusterProblem],
 ) -> Decision:
-    """Compares a receiver's share of `all_problems`, worst first, with those that were announced to it."""
+    """Decides which problems to announce to one receiver now, and which to report as resolved.
+
+    Args:
+        record: what was announced to the receiver, and what was recently cleared.
+        timers: the debounce timers from the previous decision.
+        problems: the current problems that the receiver asks for, worst first.
+        now_ms: the current Unix time.
+        all_problems: all of the cluster's current problems, which show which nodes have failed.
+    """
     known = {each.key: each for each in record.open}
     problems = list(_detach_late_outages(problems, known, now_ms))
     present = {problem.key: problem for problem in problems}
@@ -84,7 +95,7 @@ def decide(
     announce = _with_consequences(due, problems, roots)
     cleared = [each for each in record.cleared if now_ms - each.at_unix_ms < defaults.NOTIFY_FLAPPING_WINDOW_MS]
     earlier = Counter(each.key for each in cleared)
-    # A problem that has got worse still ends together with the others of its first message.
+    # A problem that has got worse is still cleared together with the other problems of its first message.
     first_ms = {key: each.at_unix_ms for key, each in known.items() if not each.is_consequence}
     for problem in announce:
         key = roots[problem.key]
@@ -108,7 +119,10 @@ def decide(
 def _detach_late_outages(
     problems: Sequence[ClusterProblem], known: Mapping[str, Announcement], now_ms: int
 ) -> Iterator[ClusterProblem]:
-    """Yields the problems. An object that fails long after its supposed cause was announced gets its own messages."""
+    """Yields the problems, with `caused_by` cleared for outages that began long after their cause was announced.
+
+    An object that fails so much later gets its own messages, instead of being silently added to the old message.
+    """
     present = {problem.key: problem for problem in problems}
     mentioned = {(each.subject, each.at_unix_ms) for each in known.values()}
     for problem in problems:
@@ -125,7 +139,11 @@ def _detach_late_outages(
 def _join_messages(
     known: dict[str, Announcement], present: Mapping[str, ClusterProblem], roots: Mapping[str, str]
 ) -> None:
-    """Adds to `known` what belongs to an earlier message: a cause in the same object, and any consequence."""
+    """Adds to `known`, the announced problems, the new problems that an earlier message already covers.
+
+    These are a newly found root cause in the same object as an announced problem, and any consequence of an announced
+    cause. They get no message of their own.
+    """
     for key in present:
         own, cause = known.get(key), present[roots[key]]
         if own and not own.is_consequence and cause.key not in known and _subject(cause) == own.subject:
@@ -138,14 +156,14 @@ def _join_messages(
 def _with_consequences(
     due: Collection[str], problems: Sequence[ClusterProblem], roots: Mapping[str, str]
 ) -> list[ClusterProblem]:
-    """Returns the problems with these keys, worst first, each followed by its consequences."""
+    """Returns the root problems whose keys are in `due`, worst first, each followed by its consequences."""
     rank = {root: index for index, root in enumerate(dict.fromkeys(roots.values()))}
     chosen = (problem for problem in problems if roots[problem.key] in due)
     return sorted(chosen, key=lambda problem: (rank[roots[problem.key]], roots[problem.key] != problem.key))
 
 
 def root_key(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> str:
-    """Returns the key of the first cause of a problem, which may be the problem itself."""
+    """Follows a problem's `caused_by` links, and returns the key of its root cause, which may be the problem itself."""
     seen = {problem.key}
     while problem.caused_by in present and problem.caused_by not in seen:
         problem = present[problem.caused_by]
@@ -154,16 +172,21 @@ def root_key(problem: ClusterProblem, present: Mapping[str, ClusterProblem]) -> 
 
 
 def _wait_ms(severity: int, announced: Announcement | None) -> int:
-    """Returns how long a problem must stay as it is to be announced, or 0 if it is no news."""
+    """Returns how long a problem must persist before it is announced, or 0 if it needs no new announcement.
+
+    `announced` is the problem's earlier announcement, if there was one.
+    """
     if announced is None or severity > announced.severity:
         return defaults.NOTIFY_ANNOUNCE_MS
-    return defaults.NOTIFY_STRAGGLER_MS if announced.is_consequence else 0  # it has outlasted its cause
+    # a consequence that outlasts its cause gets its own message
+    return defaults.NOTIFY_STRAGGLER_MS if announced.is_consequence else 0
 
 
 def _concern(key: str) -> str:
-    """Returns what must be well for a problem to be over.
+    """Returns the key under which a problem is debounced: its concern, which must be healthy for it to be over.
 
-    That is usually the problem alone. But the reason why a service does not run can change while the trouble lasts.
+    That is usually the problem's own key. But all problems that keep one service or container from running share a
+    concern, because the reason can change while the outage lasts.
     """
     kind, _, rest = key.partition("/")
     name, _, topic = rest.partition("/")
@@ -173,7 +196,10 @@ def _concern(key: str) -> str:
 def _recovered(
     announced: Collection[str], present: Collection[str], all_problems: Sequence[ClusterProblem]
 ) -> set[str]:
-    """Returns the concerns that have no problem left. Those of a failed node wait until it can report them."""
+    """Returns the concerns (debounce keys) of announced problems for which no problem is present any more.
+
+    The concerns of a failed node do not count as recovered until the node can report on them again.
+    """
     silent = tuple(f"{each.key}/" for each in all_problems if each.key.rpartition("/")[0] == "node")
     troubled = set(map(_concern, present))
     # A service that runs again has not recovered while its requests fail.
@@ -203,7 +229,11 @@ def _is_gone(announced: Announcement, timers: Timers, now_ms: int, for_ms: int) 
 
 
 def _over(announced: Collection[Announcement], timers: Timers, now_ms: int, *, early_ms: int) -> list[Announcement]:
-    """Returns the problems to clear: all those of a message together, unless some of them take much longer."""
+    """Returns the announced problems that have been gone for long enough to be reported as resolved.
+
+    The problems of one message are cleared together, unless some of them last much longer. `early_ms` shortens the
+    required time, to include problems that would soon be due.
+    """
     messages: defaultdict[int, list[Announcement]] = defaultdict(list)
     for each in announced:
         messages[each.at_unix_ms].append(each)

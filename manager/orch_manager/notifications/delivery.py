@@ -1,4 +1,4 @@
-"""Runs the sender, which keeps Apprise and foreign servers out of the manager's process."""
+"""Runs the notification sender in a child process, to keep Apprise and foreign servers out of the manager."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from orch_proto.objects_pb2 import Notification
 
 
 async def run_sender(action: Literal["check", "send", "heartbeat"], url: str, message: Notification) -> str:
-    """Returns why a URL is not valid or a delivery has failed, or an empty string."""
+    """Runs a child process that checks a receiver's URL, or sends it a notification or a heartbeat.
+
+    Returns why the URL is not valid or the delivery has failed, or an empty string on success.
+    """
     request = {"action": action, "url": url, "title": message.title, "body": message.body, "kind": message.type}
     try:
         async with asyncio.timeout(NOTIFY_SEND_TIMEOUT_MS / 1000):

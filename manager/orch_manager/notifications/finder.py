@@ -1,4 +1,4 @@
-"""Finds the cluster's problems again and again, without rereading the tasks of services that have not changed."""
+"""Finds the cluster's problems repeatedly, without rereading the tasks of services that have not changed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from orch_proto.objects_pb2 import Node, Service, Stack, Task
 
 
 class ProblemFinder:
-    """Remembers the tasks of each service, and which services and nodes were well."""
+    """Finds the cluster's current problems incrementally, for notifications.
+
+    Between calls, it caches the tasks of each service, and which services and nodes had no problems.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -26,7 +29,7 @@ class ProblemFinder:
         self._memory_kills: Mapping[str, Mapping[str, int]] = {}
 
     def find(self, now_ms: int, info: ClusterInfoResponse, events: Sequence[ClusterEvent]) -> list[ClusterProblem]:
-        """Returns the current problems. Call it through `Store.read_in_thread`, one call at a time."""
+        """Returns the cluster's current problems. Call it through `Store.read_in_thread`, one call at a time."""
         store = self._store
         if (writes := store.changes_since(self._index)) is None:
             self._settled, self._groups = Settled(), {}

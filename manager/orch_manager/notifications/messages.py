@@ -1,4 +1,4 @@
-"""Words the notifications. They never contain the output of a task, which may hold secrets or personal data."""
+"""Composes the texts of notifications. They never contain task output, which may have secrets or personal data."""
 
 from __future__ import annotations
 
@@ -14,16 +14,20 @@ from orch_model.services.restart import error_without_output
 from orch_model.status.problems import Severity
 from orch_proto.objects_pb2 import Cluster, Notification, Task
 
-#: How many problems one message describes.
+#: The most problems that one message describes.
 _MOST: Final = 8
 _LINE_CHARACTERS: Final = 400
-#: Chat services turn these into mentions and disguised links. The digest of an image mentions nobody.
+#: Replacements for the characters that chat services turn into mentions and disguised links. The "@" before an image's
+#: digest mentions nobody, and is kept.
 _MARKUP: Final = {"<": "\u2039", ">": "\u203a", "@": "(at)", "](": "] ("}
 _MARKUP_PATTERN: Final = re.compile(r"[<>]|@(?!sha256:)|\]\(")
 
 
 def without_output(task: Task) -> Task:
-    """Returns a task without the output of health checks and hooks, which problems would quote as their cause."""
+    """Returns a task with the output of health checks and hooks removed, so that no notification can quote it.
+
+    The task is copied if it has such output.
+    """
     if not task.status.error and not task.status.health.failing_streak:
         return task
     copy = copy_of(task)
@@ -32,12 +36,12 @@ def without_output(task: Task) -> Task:
 
 
 def messages_for(decision: Decision, cluster: Cluster, now_ms: int) -> list[Notification]:
-    """Returns the messages that carry out a decision."""
+    """Returns the notifications for a decision: one for the resolved problems and one for new problems, if any."""
     messages = []
     if decision.clear:
         subjects = list(dict.fromkeys(each.subject for each in decision.clear))
         lines = []
-        for subject in subjects[:_MOST]:  # its other problems may remain
+        for subject in subjects[:_MOST]:  # name the problems that ended, since the subject may have others
             ended = "; ".join(each.summary for each in decision.clear if each.subject == subject and each.summary)
             lines.append(f"Resolved: {subject} (was: {ended})" if ended else f"Resolved: {subject}")
         lines += [*_more(subjects), "", f"Reported at {_time(min(each.at_unix_ms for each in decision.clear))}."]
@@ -61,13 +65,17 @@ def messages_for(decision: Decision, cluster: Cluster, now_ms: int) -> list[Noti
 
 
 def sample_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
-    """Returns the message of `orch notify test`."""
+    """Returns the test notification that `orch notify test` sends."""
     lines = [f"This is a test by {author}. You get a message here when a problem appears, and when it clears."]
     return _message(cluster, "test message", lines, "info", now_ms)
 
 
 def marked_as_restored(message: Notification) -> Notification:
-    """Returns a message that nobody takes for production's. A rehearsal has the same name and receivers."""
+    """Returns a copy of a notification, marked as coming from a cluster that was restored from a backup.
+
+    A restore rehearsal has the same name and receivers as production, so its messages could otherwise be mistaken for
+    production's.
+    """
     note = "This is from a restored cluster, which may be a rehearsal. The mark stays until: orch backup resume"
     return Notification(
         title=f"[restored copy] {message.title}",
@@ -86,7 +94,10 @@ def _message(cluster: Cluster, title: str, lines: Sequence[str], kind: str, now_
 
 
 def _plain(text: str) -> str:
-    """Returns one short line without markup, because users and registries write parts of the text."""
+    """Returns text as one short, printable line in which chat markup is neutralised.
+
+    This is needed because users and registries supply parts of a notification's text.
+    """
     printable = "".join(character if character.isprintable() else " " for character in text[: 4 * _LINE_CHARACTERS])
     return textwrap.shorten(_MARKUP_PATTERN.sub(lambda match: _MARKUP[match[0]], printable), _LINE_CHARACTERS)
 

@@ -1,4 +1,4 @@
-"""The leader service that looks for problems, and delivers messages and heartbeats."""
+"""The leader's service that looks for problems, and delivers notifications and heartbeats to the receivers."""
 
 from __future__ import annotations
 
@@ -32,16 +32,18 @@ _log = loggers.get("notify")
 #: The ID of the only `Notifications` object.
 NOTIFICATIONS_ID: Final = "notifications"
 _PERIOD_S: Final = 2.0
-#: How often to look at a state that has not changed. Some problems arise only because time passes.
+#: How often to look for problems while the cluster's state does not change. Some problems arise only because time
+#: passes.
 _IDLE_PERIOD_S: Final = 10.0
 _FIRST_RETRY_S: Final = 5.0
 
 
 class Notifier:
-    """Announces problems while this manager leads.
+    """The leader's service that detects problems, notifies the receivers of them, and sends heartbeats to monitors.
 
-    The record in memory is ahead of the stored one. It is saved before and after each delivery, but a write that fails
-    holds up no message: a full datastore is a problem that people must hear about.
+    `record`, which has the announced problems and the outbox, is kept in memory and may be ahead of the stored record.
+    It is saved before and after each delivery, but a failed write delays no message: a full datastore is a problem that
+    people must be told about.
     """
 
     def __init__(
@@ -64,11 +66,11 @@ class Notifier:
         self._timers: dict[str, Timers] = {}
 
     def stored(self) -> Notifications:
-        """Returns the stored object, or an empty one."""
+        """Returns the stored `Notifications` object, with the receivers and the record, or an empty object."""
         return self._store.get(Notifications, NOTIFICATIONS_ID) or Notifications()
 
     async def run(self) -> None:
-        """Runs until cancelled. Without receivers, it only waits for one."""
+        """Sends notifications and heartbeats until cancelled. It is idle while no receiver is configured."""
         with closing(self._store.signal(Notifications)) as signal:
             while True:
                 if self.stored().receivers and await self._is_current():
@@ -78,11 +80,11 @@ class Notifier:
                     await signal.wait(_PERIOD_S if self.stored().receivers else None)
 
     async def test(self, receiver: Receiver, author: str) -> None:
-        """Sends a test message or a heartbeat now, and records the result."""
+        """Sends a receiver a test message now, or a heartbeat if it takes those. The result goes to `record`."""
         await self._attempt(receiver, sample_message(self._store.all(Cluster)[0], author, self._clock.unix_ms()))
 
     async def _serve(self) -> None:
-        """Returns when the last receiver has been removed."""
+        """Looks for problems periodically and starts the deliveries, until the last receiver has been removed."""
         self._timers = {}
         senders: dict[str, asyncio.Task[None]] = {}
         finder = ProblemFinder(self._store)
@@ -95,7 +97,7 @@ class Notifier:
                     seen_index, seen_s = self._store.index, now_s
                     try:
                         await self._look(finder)
-                    except Exception as error:  # the next leader would fail on the same state
+                    except Exception as error:  # only log it, since the next leader would fail on the same state
                         _log.exception("notify.check_failed", error)
                 self._prune()
                 await self._save()
@@ -120,7 +122,7 @@ class Notifier:
         events = await self._recent_failures()
         info = await self._info()
         now_ms = self._clock.unix_ms()
-        record = deepcopy(self.record)  # deliveries change it meanwhile
+        record = deepcopy(self.record)  # deliveries change `self.record` while the thread runs
 
         def decide() -> tuple[NotificationRecord, dict[str, Timers]]:
             problems = finder.find(now_ms, info, events)
@@ -141,16 +143,16 @@ class Notifier:
             self._events_due_s = self._clock.monotonic_s() + _IDLE_PERIOD_S
             since_ms = self._clock.unix_ms() - defaults.STATUS_RECENT_MS
             request = EventsRequest(since_unix_ms=since_ms, last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
-            with suppress(Unavailable):  # the tasks show most of it
+            with suppress(Unavailable):  # keep the earlier events; the tasks show most failures anyway
                 self._events = [event async for event in self._event_reader.events(request)]
         return self._events
 
     def queued(self, receiver: Receiver) -> list[Notification]:
-        """Returns the messages that a receiver has yet to receive, oldest first."""
+        """Returns the notifications in the outbox that have not been delivered to a receiver yet, oldest first."""
         return [message for message in self.record.outbox if receiver.id in message.receiver_ids]
 
     def _prune(self) -> None:
-        """Drops the messages that are delivered, too old or too many, and the results of removed receivers."""
+        """Removes delivered, expired and surplus messages from the outbox, and the results of removed receivers."""
         names = {each.id: each.name for each in self.stored().receivers}
         for key in self.record.deliveries.keys() - names.keys():
             del self.record.deliveries[key]
@@ -166,7 +168,7 @@ class Notifier:
                 del outbox[index]
 
     async def _drain(self, receiver: Receiver) -> None:
-        """Delivers a receiver's messages in order."""
+        """Delivers a receiver's queued notifications in order, and retries failures with exponential backoff."""
         delay_s = _FIRST_RETRY_S
         while queued := self.queued(receiver):
             await self._save()
@@ -181,10 +183,13 @@ class Notifier:
                 delay_s = min(2 * delay_s, defaults.NOTIFY_RETRY_DELAY_MS / 1000)
 
     async def _beat(self, receiver: Receiver) -> None:
-        """Sends one heartbeat if the cluster works, and returns when the next one is due."""
+        """Sends one heartbeat to an external monitor if the cluster works, and sleeps until the next is due.
+
+        A failed heartbeat is retried once. A restored cluster sends none until its backups are resumed.
+        """
         due_s = self._clock.monotonic_s() + defaults.NOTIFY_HEARTBEAT_MS / 1000 - _PERIOD_S
         works = await self._is_current() and self._store.datastore.status().problem is None
-        if not works or self._may_be_rehearsal():  # its heartbeats would hide an outage of production
+        if not works or self._may_be_rehearsal():  # a rehearsal's heartbeats would hide an outage of production
             await asyncio.sleep(_FIRST_RETRY_S)
             return
         if not await self._attempt(receiver, Notification()):
@@ -199,7 +204,7 @@ class Notifier:
             message = marked_as_restored(message)
         error = await self.run_sender("heartbeat" if receiver.heartbeat else "send", url, message)
         self.record.deliveries[receiver.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
-        self.record = deepcopy(self.record)  # a message never frees the memory of its old values
+        self.record = deepcopy(self.record)  # a protobuf message never frees the memory of its old values
         self._metrics.notifications.labels(receiver.name, "failed" if error else "ok").inc()
         if error:
             _log.warning("notify.failed", receiver=receiver.name, reason=error)
@@ -211,7 +216,10 @@ class Notifier:
         return bool(cluster_of(self._store).backups_paused_since_unix_ms)
 
     async def _is_current(self) -> bool:
-        """Returns whether a quorum answers. A leader that is cut off must leave the messages to its successor."""
+        """Returns whether this leader can still reach a quorum.
+
+        A partitioned leader must not send notifications, but leave them to its successor.
+        """
         try:
             await self._store.read_barrier()
         except ProposalError:

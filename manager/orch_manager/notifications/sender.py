@@ -1,7 +1,8 @@
-"""The process that checks one URL or delivers one message.
+"""The child process that checks one receiver's URL, or delivers one notification or heartbeat.
 
-It reads a JSON object with `action`, `url`, `title`, `body` and `kind` from standard input, and prints why it failed,
-or nothing. The reason never quotes the URL, a library's message or a server's response, which all may hold secrets.
+It reads a JSON object with `action`, `url`, `title`, `body` and `kind` from standard input. It prints why it failed, or
+nothing on success. The reason never quotes the URL, a library's message or a server's response, any of which may
+contain secrets.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ import requests
 from orch_manager.children import network_reason, prepare_child
 from orch_proto.defaults import NOTIFY_ANSWER_TIMEOUT_MS, NOTIFY_SEND_TIMEOUT_MS
 
-#: The modules of Apprise that act on the manager's own host: its desktop, programs, devices or log.
+#: The Apprise plugins that are refused, because they act on the manager's own host: its desktop, applications, devices
+#: or log.
 _LOCAL_PLUGINS: Final = frozenset(("blink1", "dbus", "glib", "gnome", "macosx", "syslog", "windows"))
 _MAIL_REASONS: Final = {
     smtplib.SMTPAuthenticationError: "the mail server rejected the user name or password",
@@ -30,7 +32,10 @@ _MAIL_REASONS: Final = {
 
 
 class _Failures(logging.Handler):
-    """Finds out why Apprise failed. It only logs that, while it handles the exception."""
+    """A logging handler that captures why an Apprise delivery failed, in `reason`.
+
+    Apprise does not raise the error. It only logs it, while it handles the exception.
+    """
 
     reason = ""
 
@@ -41,7 +46,11 @@ class _Failures(logging.Handler):
 
 
 def _request(url: str, payload: dict[str, str] | None) -> str:
-    """Posts JSON to a webhook, or requests a heartbeat URL. A redirect would turn a POST into a GET."""
+    """POSTs `payload` as JSON to a webhook, or GETs a heartbeat URL if `payload` is None.
+
+    Returns why the request failed, or an empty string. A POST follows no redirects, because a redirect would turn it
+    into a GET.
+    """
     method = "POST" if payload else "GET"
     timeout_s = NOTIFY_ANSWER_TIMEOUT_MS / 1000
     try:
@@ -61,7 +70,8 @@ def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "in
     asset = apprise.AppriseAsset(app_id="orch", app_desc="orch", async_mode=False, image_url_mask="", image_url_logo="")
     plugin = apprise.Apprise.instantiate(url, asset=asset)
     if plugin is None and url.lower().startswith(("http://", "https://")):
-        # Slack's imitators, such as Mattermost and Rocket.Chat, show `text`. The rest is as in Apprise's json://.
+        # Slack-compatible services, such as Mattermost and Rocket.Chat, show `text`. The other fields are as in
+        # Apprise's json://.
         payload = {"title": title, "message": body, "type": kind, "text": f"{title}\n\n{body}"}
         return "" if action == "check" else _request(url, payload)
     if plugin is None:
@@ -75,7 +85,7 @@ def _run(action: str, url: str, title: str = "", body: str = "", kind: str = "in
 
 
 def main() -> None:
-    """Serves one request."""
+    """Reads one JSON request from standard input, checks its URL or delivers it, and prints any failure's reason."""
     prepare_child(NOTIFY_SEND_TIMEOUT_MS, apprise)
     sys.stdout.write(_run(**json.load(sys.stdin)))
 

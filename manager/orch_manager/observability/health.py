@@ -33,11 +33,11 @@ class Health:
         self._servicer = health_aio.HealthServicer()
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Registers the service with a server."""
+        """Registers the gRPC health service with a server."""
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def follow(self) -> None:
-        """Keeps the health status up to date until cancelled."""
+        """Keeps the gRPC health status up to date until cancelled: `Control` is SERVING while a leader is known."""
         await self._servicer.set("", _SERVING)
         await self._servicer.set(self._schema_service, _SERVING)
         while True:
@@ -46,5 +46,5 @@ class Health:
             await self._leader.changes(known=known)
 
     async def stop(self) -> None:
-        """Reports NOT_SERVING to all current and future clients."""
+        """Makes the health service report NOT_SERVING to all current and future clients, when the manager stops."""
         await self._servicer.enter_graceful_shutdown()

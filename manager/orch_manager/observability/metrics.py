@@ -42,7 +42,7 @@ _FAST: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
 
 
 class ManagerMetrics:
-    """The registry and its instruments."""
+    """The manager's Prometheus registry, with the counters and histograms that are updated as events occur."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -68,7 +68,7 @@ class ManagerMetrics:
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
         )
-        #: Failed tasks by service ID and reason. `StateCollector` exports them.
+        #: The number of failed tasks, by service ID and then by reason. `StateCollector` exports them.
         self.failures: dict[str, Counter[str]] = {}
         self.proposals_failed = CounterMetric(
             "orch_raft_proposals_failed_total", "Writes that raised an error.", ["error"], registry=self.registry
@@ -112,7 +112,10 @@ class ManagerMetrics:
         return Histogram(name, text, buckets=_FAST, registry=self.registry)
 
     def export_own_log(self, *, enabled: bool) -> None:
-        """Sets whether to export what only applies to a manager that stores and replicates the log itself."""
+        """Sets whether to export the metrics of log syncs and sent snapshots.
+
+        They apply only to the embedded datastore, where the manager stores and replicates the log itself.
+        """
         if enabled != self._exports_own_log:
             self._exports_own_log = enabled
             for metric in (self.fsync_duration, self.log_bytes, self.snapshots_sent):
@@ -128,27 +131,27 @@ class ManagerMetrics:
         self.forwarded.labels(method.rpartition("/")[2]).inc()
 
     def rpc_served(self, method: str, code: str, duration_s: float) -> None:
-        """Records a completed call."""
+        """Records the duration of a served gRPC call in the metrics, by method and status code."""
         self.rpc_duration.labels(method.rpartition("/")[2], code).observe(duration_s)
 
     def scheduled(self, duration_s: float, filtered: Counter[str]) -> None:
-        """Records a scheduler round."""
+        """Records the duration of a scheduler round in the metrics, and how many nodes each filter rejected."""
         self.schedule_duration.observe(duration_s)
         for name, count in filtered.items():
             self.filtered.labels(name).inc(count)
 
     def task_failed(self, task: Task) -> None:
-        """Counts a failed task."""
+        """Counts a failed task in the metrics, by its service and the reason for the failure."""
         reason = enum_word(FailureReason, task.status.reason)
         self.failures.setdefault(task.service_id, Counter())[reason] += 1
 
     def service_removed(self, service_id: str) -> None:
-        """Forgets the failures of a service."""
+        """Drops a removed service's task failure counts from the metrics."""
         self.failures.pop(service_id, None)
 
 
 class RaftObserver(Observer):
-    """Feeds consensus measurements into the metrics."""
+    """Records the datastore's measurements, such as commit latency and elections, in the Prometheus metrics."""
 
     def __init__(self, metrics: ManagerMetrics) -> None:
         self._metrics = metrics
@@ -158,31 +161,31 @@ class RaftObserver(Observer):
         self._metrics.commit_duration.observe(duration_s)
 
     def synced(self, duration_s: float, entries: int, size_bytes: int) -> None:
-        """Records a log sync."""
+        """Records the duration of an fsync of the Raft log, and the bytes written."""
         del entries
         self._metrics.fsync_duration.observe(duration_s)
         self._metrics.log_bytes.inc(size_bytes)
 
     def snapshot_written(self, duration_s: float, size_bytes: int) -> None:
-        """Records the duration of a snapshot."""
+        """Records how long it took to write a Raft snapshot."""
         del size_bytes
         self._metrics.snapshot_duration.observe(duration_s)
 
     def snapshot_failed(self) -> None:
-        """Counts a failed snapshot."""
+        """Counts a Raft snapshot that could not be written."""
         self._metrics.snapshots_failed.inc()
 
     def snapshot_sent(self, *, ok: bool) -> None:
-        """Counts a snapshot transfer."""
+        """Counts a Raft snapshot that was sent to another manager, by whether the transfer succeeded."""
         self._metrics.snapshots_sent.labels("ok" if ok else "failed").inc()
 
     def snapshot_installed(self, duration_s: float) -> None:
-        """Counts an installed snapshot."""
+        """Counts a Raft snapshot that this manager has received from the leader and installed."""
         del duration_s
         self._metrics.snapshots_installed.inc()
 
     def election_started(self) -> None:
-        """Counts an election."""
+        """Counts a leader election that this manager has started."""
         self._metrics.elections.inc()
 
     def loop_stalled(self, duration_s: float) -> None:
@@ -190,19 +193,21 @@ class RaftObserver(Observer):
         self._metrics.loop_stalls.observe(duration_s)
 
     def proposal_failed(self, error_name: str) -> None:
-        """Counts a failed proposal."""
+        """Counts a failed write to the datastore, by the name of the error."""
         self._metrics.proposals_failed.labels(error_name).inc()
 
 
 class StateCollector:
-    """The metrics that are read on the event loop on each scrape.
+    """The Prometheus collector for the metrics that are read on the event loop at each scrape.
+
+    They describe the datastore, its members and the size of the store, and count task failures.
 
     Args:
         store: the cluster state.
         version: the orch version.
         node_id: this manager's node.
-        dropped: dropped task statuses, by reason.
-        failures: failed tasks, by service ID and reason.
+        dropped: the number of dropped task statuses, by reason.
+        failures: the number of failed tasks, by service ID and reason.
     """
 
     def __init__(
@@ -221,11 +226,11 @@ class StateCollector:
         self._failures = failures
 
     def describe(self) -> Iterable[Metric]:
-        """Returns nothing, so that registering the collector does not read the store."""
+        """Returns no metric descriptions, so that Prometheus's registry does not call `collect` on registration."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """Yields all metric families."""
+        """Yields the current metrics of the build, the datastore, the store and failed tasks, for one scrape."""
         info = GaugeMetricFamily(
             "orch_build_info", "Version information; always 1.", labels=["version", "node", "role"]
         )
@@ -282,7 +287,10 @@ class StateCollector:
         yield role
 
     def _members(self, status: DatastoreStatus) -> Iterator[Metric]:
-        """Yields the member counts and, on the leader, the status of each peer."""
+        """Yields gauges for the number of Raft members and, on the leader, each peer's status and the tolerance.
+
+        The tolerance is how many more managers may fail before the quorum is lost.
+        """
         members = members_of(self._store.datastore)
         total = GaugeMetricFamily("orch_raft_members", "Managers by suffrage.", labels=["suffrage"])
         for suffrage in Suffrage:
@@ -305,7 +313,10 @@ class StateCollector:
 
 
 class ObjectCollector:
-    """The gauges whose number grows with the cluster."""
+    """Collects the Prometheus gauges about nodes, tasks, services, certificates, backups and standbys.
+
+    Their number grows with the cluster, so they are collected in a thread.
+    """
 
     def __init__(self, store: Store, census: Census, clock: Clock) -> None:
         self._store = store
@@ -313,12 +324,15 @@ class ObjectCollector:
         self._clock = clock
 
     async def in_thread(self) -> list[Metric]:
-        """Runs `collect` beside the event loop. A manager without the state would report an empty cluster."""
+        """Runs `collect` in a thread, so that it does not block the event loop, and returns its metrics.
+
+        Returns no metrics until this manager has loaded the state, because they would describe an empty cluster.
+        """
         has_state = self._store.datastore.status().applied_index
         return await self._store.read_in_thread("", self.collect) if has_state else []
 
     def collect(self) -> list[Metric]:
-        """Returns all metric families."""
+        """Reads the store, and returns the gauges for nodes, tasks, services, certificates, backups and standbys."""
         return [
             *self._nodes(),
             *self._tasks(),
@@ -499,7 +513,10 @@ def _labels_of(reader: StoreReader, service: Service) -> list[str]:
 
 
 def _datastore(status: DatastoreStatus) -> Iterator[Metric]:
-    """Yields the health of etcd. A value that is unknown has no series."""
+    """Yields gauges for the health of etcd and its endpoints, or nothing with the embedded datastore.
+
+    A value that is unknown has no series.
+    """
     if (datastore := status.external) is None:
         return
     is_full = datastore.is_full or isinstance(status.problem, DatastoreFull)

@@ -22,7 +22,7 @@ from orch_rpc.errors import Denial
 from orch_support import loggers
 
 _log = loggers.get("transitions")
-#: The failures that are always audited.
+#: The reasons for a task's failure that are always written to the audit log.
 _DENIALS: Final = {
     types.FAILURE_REASON_MOUNT: Denial.MOUNT,
     types.FAILURE_REASON_START: Denial.START,
@@ -30,7 +30,7 @@ _DENIALS: Final = {
     types.FAILURE_REASON_POLICY: Denial.POLICY,
     types.FAILURE_REASON_DISK_LIMIT: Denial.DISK_LIMIT,
 }
-#: The failures that are audited if the node has rejected the task.
+#: The reasons for a task's failure that are written to the audit log only if the node has rejected the task.
 _REJECTIONS: Final = {
     types.FAILURE_REASON_IMAGE: Denial.IMAGE,
     types.FAILURE_REASON_NETWORK: Denial.NETWORK,
@@ -74,7 +74,10 @@ def _node_line(old: Node | None, new: Node | None) -> None:
 
 
 def _is_notable(event: Event) -> bool:
-    """Rules out most of the events that are logged only at debug level, before they cost anything."""
+    """Returns whether a store event about a task or node may need a log line above debug level.
+
+    It filters out most debug-only events in the watch, before they cost anything.
+    """
     old, new = event.old, event.new
     if not isinstance(new, Task):
         return event.kind is Node
@@ -83,7 +86,7 @@ def _is_notable(event: Event) -> bool:
 
 
 async def run(store: Store, reconcile_errors: ReconcileErrors) -> None:
-    """Logs transitions until cancelled."""
+    """Watches the store and logs each state transition of a task or node, until cancelled."""
     with store.watch(Task, Node, predicate=None if _log.is_debugging else _is_notable) as watch:
         async for event in watch:
             if isinstance(event, Resync):
@@ -93,7 +96,10 @@ async def run(store: Store, reconcile_errors: ReconcileErrors) -> None:
 
 
 async def audit_rejections(store: Store, reconcile_errors: ReconcileErrors) -> None:
-    """Audits rejected tasks until cancelled. Its watch cannot overflow, and holds each task at most once."""
+    """Writes an audit record for each task that its node rejects or fails to start, until cancelled.
+
+    No record may be lost, so the watch's queue is unbounded. It contains each task at most once.
+    """
 
     def audit(event: Event | Resync) -> None:
         if isinstance(event, Event) and isinstance(event.new, Task):

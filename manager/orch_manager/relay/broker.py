@@ -25,7 +25,8 @@ from orch_support.fair_share import FairPermits
 _log = loggers.get("relay")
 #: The frames buffered in each direction. A full queue applies backpressure.
 _QUEUE_FRAMES: Final = 16
-#: The limit on concurrent relays. It grows with the cluster, because the logs of a service take one for each node.
+#: The limit on concurrent relays, plus `_RELAYS_PER_NODE` for each node, because reading a service's logs takes one
+#: relay per node.
 _MAX_RELAYS: Final = 500
 _RELAYS_PER_NODE: Final = 4
 _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
@@ -34,11 +35,15 @@ _Frame = TypeVar("_Frame")
 
 
 class Relay:
-    """One stream to a node, as its caller sees it."""
+    """One relayed stream between a caller and a node, with a bounded queue of frames in each direction.
+
+    The caller uses `send` and `outputs`. The broker uses the other methods, for the node's side.
+    """
 
     def __init__(self, relay_id: str, node_id: str, call: RelayCall, session_closed: asyncio.Event) -> None:
         self.relay_id = relay_id
-        #: The agent ends its relays with its session, so there is no need to wait for a keepalive to fail.
+        #: Set when the node's session closes. The agent ends its relays with its session, so there is no need to wait
+        #: for a keepalive to fail.
         self.session_closed = session_closed
         self.node_id = node_id
         self.call = call
@@ -47,7 +52,7 @@ class Relay:
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
         self.kills_command = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
-        # Logs come from many nodes at once, and their reader has a queue of its own.
+        # Logs need almost no buffer: they come from many nodes at once, and their reader has its own queue.
         self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(1 if call.HasField("logs") else _QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
@@ -69,20 +74,20 @@ class Relay:
     # ---- the node's side -----------------------------------------------------------------------------
 
     async def next_input(self) -> RelayDown:
-        """Returns the next frame for the node."""
+        """Waits for the next frame that the caller has sent, and returns it to be written to the node."""
         return await self._down.get()
 
     async def put_output(self, output: RelayOutput) -> None:
-        """Queues a frame from the node."""
+        """Queues a frame from the node for the caller. Waits while the queue is full, unless the caller has gone."""
         await _put_unless(self._up, output, self.done)
 
     async def ended(self, error: CallError | None) -> None:
-        """Signals the end of the node's stream, with an error if it was cut short."""
+        """Tells the caller that the node's stream has ended, with an error if it was cut short."""
         await _put_unless(self._up, RelayOutput(error=error) if error is not None else None, self.done)
 
 
 async def _put_unless(queue: asyncio.Queue[_Frame], item: _Frame, over: asyncio.Event) -> None:
-    """Puts an item into a queue, unless the reader goes away first."""
+    """Puts an item into a queue, waiting for room if necessary. Gives up if `over` is set during the wait."""
     if not queue.full():
         queue.put_nowait(item)
         return
@@ -96,7 +101,9 @@ async def _put_unless(queue: asyncio.Queue[_Frame], item: _Frame, over: asyncio.
 
 
 class RelayBroker:
-    """The broker that requests relays over agent sessions and serves `Relay.Open`.
+    """Sets up relayed streams to nodes: asks an agent to open a stream, and connects it to the waiting caller.
+
+    The request travels over the agent's session, and the agent answers by calling `Relay.Open`.
 
     Args:
         registry: the agents' sessions.
@@ -149,7 +156,10 @@ class RelayBroker:
                 self._relays.pop(relay.relay_id, None)
 
     async def serve(self, request_iterator: Any, context: _Context) -> None:
-        """Serves a stream that an agent has opened, as defined in dispatcher.proto."""
+        """Connects a stream that an agent has opened to its waiting caller, and pipes frames until one side ends.
+
+        The protocol is defined in dispatcher.proto.
+        """
         del request_iterator  # read through the context
         try:
             async with asyncio.timeout(_OPEN_TIMEOUT_S):
@@ -177,7 +187,8 @@ class RelayBroker:
                 if relay.kills_command:
                     await context.write(RelayDown(input=RelayInput(signal=signal.SIGKILL)))
                 await context.write(RelayDown(input=RelayInput(cancel=True)))
-        except (grpc.aio.UsageError, grpc.aio.InternalError):  # the latter if an input frame is still being written
+        # gRPC raises InternalError if an input frame is still being written.
+        except (grpc.aio.UsageError, grpc.aio.InternalError):
             _log.debug("relay.stream_closed", node=relay.node_id)
         finally:
             for pump in pumps:

@@ -1,4 +1,4 @@
-"""Brings a base image that is in no registry to the node that builds, so that a build works on any node.
+"""Copies a base image that is in no registry to the node that builds from it, so that a build works on any node.
 
 The copy gets no name. The node therefore asks again in each build, and never builds on a copy that is out of date.
 """
@@ -26,7 +26,7 @@ _IMAGE_ID: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 class BuildBases:
-    """The handler for `Relay.BuildBase`."""
+    """The handler for `Relay.BuildBase`, which copies a build's base image from another node to the building node."""
 
     def __init__(self, reader: StoreReader, calls: NodeCallClient, copies: ImageCopies, permits: NodePermits) -> None:
         self._reader = reader
@@ -35,7 +35,11 @@ class BuildBases:
         self._permits = permits
 
     async def supply(self, request: BuildBaseRequest) -> BuildBaseResponse:
-        """Has a node fetch the image that a deploy would choose. A worker gets only what a client's build names.
+        """Copies a build's base image, if it is in no registry, from another node to the requesting node.
+
+        The image is the same that a deploy would choose for the name. A worker gets only the images that a client's
+        current build on it names. The response has the image's ID, or why the copy failed, or is empty if there is no
+        such image.
 
         Raises:
             PermissionDenied: the caller is a different node.
@@ -56,8 +60,11 @@ class BuildBases:
 
 
 async def local_base(calls: NodeCallClient, nodes: Iterable[Node], name: str) -> str:
-    """Returns the ID of the image that got a name last on a trusted node, or "" if it is missing or in a registry."""
-    if "@" in name:  # Not even a trusted node may say what a digest means.
+    """Returns the ID of the image that was most recently tagged `name` on one of the trusted `nodes`.
+
+    Returns an empty string if there is no such image, if the image is also in a registry, or if `name` has a digest.
+    """
+    if "@" in name:  # Not even a trusted node may say which image a digest refers to.
         return ""
     trusted = [node for node in nodes if is_trusted(calls.teams, node, name)]
     responses = await calls.call_all(trusted, NodeCall(image_inspect=ImageInspectCall(reference=name)))

@@ -1,6 +1,6 @@
-"""Keeps each image that no registry has on two nodes (decision 99).
+"""Replicates each image that is in no registry to a second node (decision 99).
 
-Only the nodes know which images they have. The leader asks them, and remembers the answers for a while.
+Only the nodes know which images they have. The leader asks them, and caches the answers for a while.
 """
 
 from __future__ import annotations
@@ -38,15 +38,16 @@ from orch_support import loggers
 
 _log = loggers.get("images")
 _COPIES: Final = 2
-#: The pause before each round. The tasks of a deploy often make the second copy meanwhile.
+#: The pause before each round of checks. A deploy's tasks often make the second copy in the meantime.
 _SETTLE_S: Final = 3.0
 _TARGETS_PER_ATTEMPT: Final = 3
-#: Other images wait no longer than this. The node continues, and a later attempt finds the copy.
+#: The timeout for one copy, so that it does not delay other images. The node keeps fetching, and a later attempt finds
+#: the copy.
 _FETCH_TIMEOUT_S: Final = 600.0
 
 
 class ImageCopies:
-    """The leader's service that has a second node fetch an image which only one has."""
+    """The leader's service that copies an image to a second node if it is on only one node and in no registry."""
 
     def __init__(
         self, store: Store, calls: NodeCallClient, broker: RelayBroker, permits: NodePermits, clock: Clock
@@ -56,19 +57,22 @@ class ImageCopies:
         self._broker = broker
         self._permits = permits
         self._clock = clock
-        #: The result of `local_images`, unless it has to be read again.
+        #: The cached result of `local_images` (names by image ID), or None if it must be read again.
         self._names: dict[str, str] | None = None
-        #: By image ID: the IDs of the nodes that had it, and when to ask again.
+        #: By image ID: the IDs of the nodes that had the image at the last check, and when to check again.
         self._nodes_by_image: dict[str, set[str]] = {}
         self._due_s: dict[str, float] = {}
         self._failures: dict[str, UncopiedImage] = {}
 
     def uncopied(self) -> list[UncopiedImage]:
-        """Returns the images that no second node has taken."""
+        """Returns the images that are on only one node because copying them has failed, each with the reason."""
         return list(self._failures.values())
 
     async def run(self) -> None:
-        """Checks the images after each change to services or nodes. Runs while this manager leads."""
+        """Keeps each image that is in no registry on two nodes, for as long as this manager is the leader.
+
+        It checks the images periodically, and after each change to services, stacks or nodes.
+        """
         signal = self._store.signal(Service, Stack, Node)
         changes = self._store.watch(Service, Stack)
         self._names = None
@@ -78,7 +82,7 @@ class ImageCopies:
                 signal.take()
                 try:
                     await self._check_all(changes.drain())
-                except Exception as error:  # an image must not stop the leader
+                except Exception as error:  # a problem with an image must not stop the leader
                     _log.exception("image.check_failed", error)
                 now_s = self._clock.monotonic_s()
                 await signal.wait(min((due_s - now_s for due_s in self._due_s.values()), default=None))
@@ -89,10 +93,13 @@ class ImageCopies:
                 self._forget(image_id)
 
     async def bring(self, node_id: str, image_id: str, name: str, login: RegistryLogin | None = None) -> None:
-        """Has a node fetch an image, unless it has it. One that is pinned as NAME@DIGEST comes from its registry.
+        """Makes a node obtain an image, unless it already has the image.
+
+        An `image_id` of the form NAME@DIGEST is pulled from its registry, with `login`. Any other image is fetched from
+        another node.
 
         Raises:
-            OrchError: the node is unreachable, or no other can supply the image.
+            OrchError: the node is unreachable, or no other node can supply the image.
         """
         result = await self._calls.ask(node_id, NodeCall(image_inspect=ImageInspectCall(reference=image_id)))
         if "@" in image_id and not result.image_inspect.image.id:
@@ -151,7 +158,7 @@ class ImageCopies:
         self._due_s[image_id] = self._clock.monotonic_s() + wait_ms / 1000
 
     async def _find_nodes_with_image(self, image_id: str) -> list[Node]:
-        """Returns up to two nodes that have an image. Those that had it last time are asked first."""
+        """Returns up to two ready nodes that have an image. The nodes that had it at the last check are asked first."""
         known = self._nodes_by_image.get(image_id, set())
         nodes = sorted(sources_first(self._calls.ready_nodes()), key=lambda node: node.id not in known)
         found: set[str] = set()
@@ -172,7 +179,7 @@ class ImageCopies:
             with self._permits.permitting(node_id, call):
                 async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node_id, call) as relay:
                     async for output in relay.outputs():
-                        if output.ready:  # a pull waits for an upload, like every job
+                        if output.ready:  # like every image job, a pull waits for an upload, so end it
                             await relay.send(RelayInput(end_of_data=True))
                         if output.HasField("error"):
                             raise from_call_error(output.error.code, output.error.message)
@@ -184,7 +191,10 @@ class ImageCopies:
 
 
 def _targets(ready: Sequence[Node], source: Node) -> list[Node]:
-    """Returns the nodes to try. Managers come first, because they may read every image anyway."""
+    """Returns up to three ready nodes to try for the second copy of an image that only `source` has.
+
+    Managers come first, because they may read every image anyway.
+    """
     others = [node for node in ready if node.id != source.id]
     others.sort(key=lambda node: (node.role != NODE_ROLE_MANAGER, bool(unschedulable_reason(node)), node.id))
     return others[:_TARGETS_PER_ATTEMPT]

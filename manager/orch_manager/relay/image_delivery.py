@@ -28,12 +28,13 @@ from orch_support import loggers
 _log = loggers.get("images")
 #: A pinned image: an ID, or a registry reference with a digest.
 _PINNED: Final = re.compile(r"(?:[^@\s]{1,300}@)?sha256:[0-9a-f]{64}")
-#: How many nodes receive one image at a time. Each transfer takes a process on the source, and buffers here.
+#: How many nodes may receive one image at a time. Each transfer takes a process on the source node, and buffers on this
+#: manager.
 _TRANSFERS_PER_IMAGE: Final = 16
 
 
 class ImageDelivery:
-    """The handler for `Relay.FetchImage`.
+    """The handler for `Relay.FetchImage`, which streams an image to a node from another node that has it.
 
     Args:
         store: the cluster state.
@@ -47,7 +48,8 @@ class ImageDelivery:
         self._broker = broker
         self._calls = calls
         self._permits = permits
-        #: By image ID, and by image and node, so that no node can use up an image's concurrency limit.
+        #: A semaphore for each image, and for each image and receiving node, so that one node cannot use up an image's
+        #: concurrency limit.
         self._concurrency_limits: WeakValueDictionary[tuple[str, ...], asyncio.Semaphore] = WeakValueDictionary()
 
     async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
@@ -97,7 +99,7 @@ class ImageDelivery:
                             return
                 raise Unavailable(what, f"node {hostname} aborted the transfer")
             except OrchError as error:
-                # Another node's archive cannot continue the part that has been sent.
+                # Once data has been sent, the next node cannot be tried: its archive would not continue that data.
                 if sent_bytes:
                     raise Unavailable(
                         what, f"node {hostname} aborted the transfer: {error}", "it will be retried"
@@ -118,7 +120,10 @@ class ImageDelivery:
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 
     async def _tag_time(self, request: FetchImageRequest) -> int:
-        """Returns when the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
+        """Returns when the requested tag was last given to the requested image on a trusted node.
+
+        The result is in Unix milliseconds, or 0 if no trusted node has that tag on that image.
+        """
         query = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
         trusted = [node for node in self._calls.ready_nodes() if is_trusted(self._calls.teams, node, request.reference)]
         responses = await self._calls.call_all(trusted, query)
@@ -127,7 +132,11 @@ class ImageDelivery:
         return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # 0 would mean no tag
 
     async def _nodes_with_image(self, request: FetchImageRequest) -> AsyncIterator[NodeResponse]:
-        """Yields the nodes that have the image, and asks further nodes only if those cannot supply it."""
+        """Yields the inspect responses of other nodes that have the requested image, as possible sources for it.
+
+        Nodes are asked in batches, and only for as long as the caller needs more sources. For a digest, nodes with an
+        architecture that the requester can run but does not prefer come last.
+        """
         nodes = sources_first(node for node in self._calls.ready_nodes() if node.id != request.node_id)
         query = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
         requester = self._store.get(Node, request.node_id)

@@ -17,7 +17,10 @@ from orch_rpc.authorization import current_call
 
 
 def images_in_use(reader: StoreReader, request: WantedImagesRequest) -> WantedImagesResponse:
-    """Returns the IDs of the listed images that are in use. Reveals nothing about other images.
+    """Returns the IDs of those of a node's images that the cluster still needs, and that the node must keep.
+
+    An image is needed by a service, a live task or a possible rollback. Only the images in the request are reported, so
+    nothing is revealed about other images.
 
     Raises:
         PermissionDenied: the caller is a different node.
@@ -28,7 +31,7 @@ def images_in_use(reader: StoreReader, request: WantedImagesRequest) -> WantedIm
     for container in _containers(reader):
         names.add(_normalized(container.image))
         for reference in (container.image_digest, container.image):
-            # "sha256:…" of an image that was built, or "registry/name@sha256:…".
+            # The reference is "sha256:…" for an image that was built, or "registry/name@sha256:…".
             digest = reference.rpartition("@")[2]
             if digest.startswith("sha256:"):
                 digests.add(digest)
@@ -59,5 +62,5 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
 
 
 def _normalized(name: str) -> str:
-    """Returns the same text for `docker.io/library/web` and `web:latest`."""
+    """Returns an image name in canonical form, so that `docker.io/library/web` and `web:latest` compare equal."""
     return name if "@" in name else tagged_name(name)

@@ -34,9 +34,9 @@ class LineMerger:
     """
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic, window_s: float = WINDOW_S) -> None:
-        #: How many streams of each node are open.
+        #: The number of open streams, by node ID.
         self._open: Counter[str] = Counter()
-        #: The time of each node's newest line.
+        #: The timestamp of the newest line from each node, by node ID.
         self._newest_ns: dict[str, int] = {}
         self._now_s = now_s
         self._window_s = window_s
@@ -46,15 +46,15 @@ class LineMerger:
 
     @property
     def finished(self) -> bool:
-        """Whether all streams have closed and all lines have been taken."""
+        """Whether all nodes' log streams have closed, and all buffered lines have been taken."""
         return not self._open and not self._buffered
 
     def add_stream(self, node_id: str) -> None:
-        """Registers a stream from a node."""
+        """Registers a log stream from a node, so that `take` waits for its lines until `finish` is called."""
         self._open[node_id] += 1
 
     def add(self, node_id: str, lines: Iterable[LogLine]) -> None:
-        """Buffers lines from a node."""
+        """Adds log lines from a node to the buffer, from which `take` releases them in timestamp order."""
         due_s = self._now_s() + self._window_s
         for line in lines:
             self._sequence += 1
@@ -63,19 +63,23 @@ class LineMerger:
             heapq.heappush(self._buffered, _BufferedLine(line.timestamp_unix_ns, self._sequence, due_s, line))
 
     def finish(self, node_id: str) -> None:
-        """Records that one of a node's streams has closed."""
+        """Records that one of a node's log streams has closed, so that the merge no longer waits for its lines."""
         self._open[node_id] -= 1
         if not self._open[node_id]:
             del self._open[node_id]
 
     def wait_s(self) -> float | None:
-        """Returns the seconds until `take` releases the next line, or None if the buffer is empty."""
+        """Returns the most seconds until `take` releases the next log line, or None if the buffer is empty."""
         if not self._buffered:
             return None
         return max(0.0, self._buffered[0].due_s - self._now_s())
 
     def take(self) -> list[LogLine]:
-        """Returns the lines that no open stream can still precede, and those that have waited long enough."""
+        """Removes and returns the buffered log lines that are ready, in the order of their timestamps.
+
+        A line is ready once no open stream can still deliver an earlier line, once it has waited for the whole window,
+        or if the buffer is over its limits.
+        """
         lines = []
         now_s = self._now_s()
         passed_ns = min((self._newest_ns.get(node_id, 0) for node_id in self._open), default=math.inf)

@@ -9,14 +9,17 @@ from orch_proto.node_pb2 import RelayCall
 
 
 class NodePermits:
-    """The active permits. They are kept in the leader's memory, because it relays every such call."""
+    """Tracks which images and registry credentials each node may obtain for the calls that it is running.
+
+    The permits are kept only in the leader's memory, because the leader relays every such call.
+    """
 
     def __init__(self) -> None:
         self._active: list[tuple[str, RelayCall]] = []
 
     @contextmanager
     def permitting(self, node_id: str, call: RelayCall) -> Iterator[None]:
-        """Gives a node the access that a call needs, for the duration of the context."""
+        """Lets a node obtain the images and registry credentials that `call` needs, during the `with` block."""
         self._active.append((node_id, call))
         try:
             yield
@@ -24,13 +27,13 @@ class NodePermits:
             self._active.remove((node_id, call))
 
     def may_fetch(self, node_id: str, image_id: str) -> bool:
-        """Returns whether a node may fetch an image."""
+        """Returns whether a node may fetch an image, because it is running a relayed call to fetch that image."""
         return any(node == node_id and call.image_fetch.image_id == image_id for node, call in self._active)
 
     def may_build_on(self, node_id: str, name: str) -> bool:
-        """Returns whether a node is running a build that uses an image."""
+        """Returns whether a node is running a build that names this image as a base, and so may fetch the image."""
         return any(node == node_id and name in call.image_build.bases for node, call in self._active)
 
     def may_log_in(self, node_id: str, registry: str) -> bool:
-        """Returns whether a node is running a build that pulls from a registry."""
+        """Returns whether a node is running a build that pulls from a registry, and so may get its credentials."""
         return any(node == node_id and registry in call.image_build.registries for node, call in self._active)

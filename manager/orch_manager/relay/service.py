@@ -38,7 +38,9 @@ from orch_rpc.errors import Denial
 
 
 class RelayService(RelayServicer):
-    """The servicer for `Relay`, which dispatcher.proto defines.
+    """The gRPC servicer that agents call to open relayed streams, and to obtain images and credentials.
+
+    dispatcher.proto defines it as `Relay`.
 
     Args:
         store: the cluster state.
@@ -71,36 +73,43 @@ class RelayService(RelayServicer):
         await self._broker.serve(request_iterator, context)
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> AsyncIterator[FetchImagePart]:
-        """Streams an image from another node."""
+        """Streams an image's archive to the calling node from another node that has the image."""
         del context
         async for part in self._delivery.fetch(request):
             yield part
 
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
-        """Returns which of a node's images the cluster still uses."""
+        """Returns which of a node's images the cluster still uses, so that garbage collection keeps them."""
         del context
         with translate_errors("cannot list the images in use"):
-            await self._store.read_barrier()  # the node deletes the others, so a deposed leader must not answer
+            # The node deletes all other images, so a deposed leader must not answer from stale state.
+            await self._store.read_barrier()
         return await self._store.read_in_thread(str(current_call().caller), lambda: images_in_use(self._store, request))
 
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:
-        """Returns registry credentials for a build."""
+        """Returns the cluster's registry credentials for a base image to the node that runs a build."""
         del context
         return build_credentials(self._store, self._permits, request)
 
     async def BuildBase(self, request: BuildBaseRequest, context: Any) -> BuildBaseResponse:
-        """Brings a base image to the node that builds."""
+        """Copies a build's base image, which is in no registry, from another node to the node that builds."""
         del context
         return await self._bases.supply(request)
 
     async def HandOverVolumes(self, request: HandOverVolumesRequest, context: Any) -> HandOverVolumesResponse:
-        """Sends the last snapshots of a node that shuts down."""
+        """Sends the final snapshots of the volumes of a node that is shutting down to their standbys.
+
+        The response lists the failures.
+        """
         del context
         current_call().require_node(request.node_id)
         return HandOverVolumesResponse(failures=await self._send_last_snapshots(request.node_id))
 
     async def ReportNodeRefusal(self, request: NodeRefusal, context: Any) -> NodeRefusalResponse:
-        """Records a refusal under the node's own name, because the manager cannot verify it."""
+        """Writes an audit record for a request that a node has refused locally.
+
+        The record names the reporting node as the caller, because the manager cannot verify the report.
+        """
         del context
         call = current_call()
         call.require_node(request.node_id)

@@ -1,4 +1,4 @@
-"""The streams of one transfer: to the client, and to the nodes that read and write."""
+"""Manages the streams of one volume transfer: to the client, and to the nodes that read and write the data."""
 
 from __future__ import annotations
 
@@ -19,35 +19,42 @@ _Result = TypeVar("_Result")
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
-#: These describe the backup target. A client would take them for a refusal of its own certificate or call.
+#: Error codes from a node that describe the backup target. They are translated, because a client would mistake them for
+#: a refusal of its own certificate or call.
 _TARGET_CODES: Final = ("PERMISSION_DENIED", "UNAUTHENTICATED", "DEADLINE_EXCEEDED", "OUT_OF_RANGE", "DATA_LOSS")
 _REPEAT: Final = "no data was lost; repeat the command when the node is ready"
 
 
 class NodeEnd:
-    """A node's end of a transfer."""
+    """The leader's handle on one node's side of a volume transfer: sends the node data, and receives its reports."""
 
     def __init__(self, relay: Relay) -> None:
         self.relay = relay
-        #: The node's reports in order. An empty one stands for its result.
+        #: The node's reports, in order. An empty report means that the node's call has finished.
         self.reports: asyncio.Queue[VolumeReport] = asyncio.Queue(_QUEUE_FRAMES)
-        #: Receives the archive.
+        #: Called with each part of the archive that the node sends.
         self.on_data: Callable[[bytes], Awaitable[None]] | None = None
-        #: If set, the node's progress is shown with these names and this total.
+        #: If set, the node's progress is forwarded to the client, with the names and the total from this message.
         self.shown: ImageTransfer | None = None
 
     async def write(self, data: bytes) -> None:
-        """Sends a part of the archive."""
+        """Sends a part of the volume's archive to the node."""
         await self.relay.send(RelayInput(data=data))
 
     async def step(self, *, end_of_data: bool = False) -> VolumeReport:
-        """Tells the node to take its next step, and returns its report."""
+        """Tells the node to take the next step of the transfer, and waits for its report.
+
+        With `end_of_data`, the message tells the node that the archive is complete instead.
+        """
         await self.relay.send(RelayInput(end_of_data=True) if end_of_data else RelayInput(proceed=True))
         return await self.reports.get()
 
 
 class TransferStreams:
-    """Runs a transfer beside the client's stream, so that a client that stops reading does not stall a move."""
+    """Runs one volume transfer, with its relayed streams to nodes and its queue of output for the client.
+
+    The transfer runs in its own asyncio task, so that a client that stops reading does not stall a move.
+    """
 
     def __init__(self, registry: SessionRegistry, broker: RelayBroker) -> None:
         self.registry = registry
@@ -55,11 +62,14 @@ class TransferStreams:
         self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue(_QUEUE_FRAMES)
         self._group = TaskGroup()
         self._active_s = 0.0
-        #: The name of the node that has refused or gone away, if one has.
+        #: The name of the node that has refused the transfer or become unreachable, or an empty string.
         self.failed_node = ""
 
     async def run(self, work: Coroutine[Any, Any, None]) -> AsyncGenerator[RelayOutput]:
-        """Yields what `work` sends. It is cancelled when the iteration ends or a node fails."""
+        """Runs the transfer `work` in the background, and yields the messages that it sends to the client.
+
+        `work` is cancelled when the caller stops iterating or a node fails. The first error is raised at the end.
+        """
 
         async def supervise() -> BaseException | None:
             failure = None
@@ -83,7 +93,7 @@ class TransferStreams:
             work.close()
 
     async def run_unattended(self, work: Coroutine[Any, Any, _Result]) -> _Result:
-        """Works like `run` for work that has no client, and returns its result."""
+        """Runs the transfer `work` without a client, discards its messages, and returns its result."""
         results = []
 
         async def keep_result() -> None:
@@ -96,25 +106,27 @@ class TransferStreams:
         return results[0]
 
     async def send(self, output: RelayOutput) -> None:
-        """Sends a message to the client, waiting if it is slow."""
+        """Queues a message for the transfer's client, and waits if the client is slow and the queue is full."""
         await self._outputs.put(output)
 
     def say(self, text: str) -> None:
-        """Tells the client about a step, unless it has stopped reading."""
+        """Queues a line of progress text for the transfer's client, or drops it if the client's queue is full."""
         if not self._outputs.full():
             self._outputs.put_nowait(RelayOutput(build_progress=BuildProgress(text=text)))
 
     async def wait_for(self, node_id: str) -> None:
-        """Waits for a node that counts as ready, but has no session with this leader."""
+        """Waits until a node that is stored as ready has a session with this leader, or is marked down."""
         while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
             await asyncio.sleep(_WATCH_S)
 
     @asynccontextmanager
     async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[NodeEnd, VolumeReport]]:
-        """Starts a call on a node, and yields its end with its first report.
+        """Starts a node's side of the transfer, and yields a `NodeEnd` for it with the node's first report.
+
+        `what` is the first part of any error message.
 
         Raises:
-            OrchError: the node is unreachable or refuses. Later failures end the whole transfer.
+            OrchError: the node is unreachable or refuses the call. Later failures end the whole transfer.
         """
         await self.wait_for(node_id)
         name = node_name(self.registry.store, node_id)
@@ -164,7 +176,8 @@ class TransferStreams:
                     continue  # progress must not fill the queue of a slow client
                 counts = ImageTransfer(phase=output.image_transfer.phase, done_bytes=output.image_transfer.done_bytes)
                 counts.MergeFrom(end.shown)
-                if counts.phase == ImageTransfer.PHASE_RESTORING:  # the node estimates, and the total is exact
+                # the node's count is an estimate, and the total is exact
+                if counts.phase == ImageTransfer.PHASE_RESTORING:
                     counts.done_bytes = min(counts.done_bytes, counts.total_bytes)
                 elif counts.total_bytes:
                     counts.total_bytes = max(counts.total_bytes, counts.done_bytes)
@@ -173,7 +186,10 @@ class TransferStreams:
         await end.reports.put(VolumeReport())
 
     async def _watch(self, what: str, node_id: str, session: object) -> None:
-        """Fails when the node's session ends. A node that loses power does not close its streams."""
+        """Watches a node during a transfer, and raises an error when its session ends or the transfer stalls.
+
+        Watching the session is necessary because a node that loses power does not close its streams.
+        """
         name = node_name(self.registry.store, node_id)
         while self.registry.sessions.get(node_id) is session:
             if self.registry.clock.monotonic_s() - self._active_s > _IDLE_S:
@@ -183,5 +199,8 @@ class TransferStreams:
 
 
 def _stalled(what: str, node: str) -> FailedPrecondition:
-    """A client would repeat the transfer after `Unavailable`, and keep the volume's tasks down for as long again."""
+    """Returns the error for a volume transfer that has copied nothing for too long.
+
+    It is not `Unavailable`, because a client would then retry, and keep the volume's tasks down for as long again.
+    """
     return FailedPrecondition(what, f"nothing was copied for {_IDLE_S:g} s", f"check the disk of node {node}")
