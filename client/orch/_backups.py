@@ -1,4 +1,4 @@
-"""The handle for backups to a target outside the cluster."""
+"""The `client.backups` handle, which manages backups to a target outside the cluster."""
 
 from __future__ import annotations
 
@@ -15,28 +15,39 @@ from orch_proto import backups_pb2 as backups
 from orch_proto.backups_pb2 import BackupRecord, BackupTarget, BackupTargetResponse, SavedBackup
 from orch_rpc.errors import rpc_errors
 
-#: For calls that contact the target. The leader ends each step itself, and knows better what went wrong.
+#: The timeout of calls that contact the backup target. It is generous because the leader times out each step, and the
+#: leader's error says more than ours could.
 TARGET_TIMEOUT_S: Final = 600.0
 OnSaved = Callable[[SavedBackup], None] | None
 
 
 class Backups:
-    """The backups of volumes, the cluster's state and local images. `Volumes.restore` brings a volume back."""
+    """Manages the backups of volumes, of the cluster's state and of local images.
+
+    Backups are stored in restic repositories at the backup target: a bucket, SFTP server or shared directory outside
+    the cluster. To restore a volume, use `Volumes.restore`.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def target(self, *, with_key: bool = False) -> BackupTargetResponse:
-        """Returns the target's URL, which is empty if there is none, and on request the recovery key."""
+        """Returns the URL of the backup target, which is empty if no target is set.
+
+        With `with_key`, the response also contains the recovery key, which decrypts the backups.
+        """
         with rpc_errors("show the backup target"):
             return await self._connection.control.GetBackupTarget(backups.GetBackupTargetRequest(with_key=with_key))
 
     async def set_target(self, target: BackupTarget, *, recovery_key: str = "") -> BackupTargetResponse:
-        """Tests a target from every ready node and stores it. The response has the recovery key if that is new.
+        """Sets the backup target, after testing that every ready node can use it.
 
         Args:
-            target: its URL and credentials.
-            recovery_key: the key of the backups that the target already has.
+            target: the target's URL and credentials.
+            recovery_key: the key that decrypts the existing backups, if the target already contains some.
+
+        Returns:
+            The stored target, and the recovery key if a new key was generated.
 
         Raises:
             OrchError: a node cannot use the target. Nothing has changed.
@@ -46,21 +57,29 @@ class Backups:
             return await self._connection.control.SetBackupTarget(request, timeout=TARGET_TIMEOUT_S)
 
     async def remove_target(self) -> None:
-        """Makes the cluster forget the target and the recovery key. The backups stay at the target.
+        """Removes the backup target and the recovery key from the cluster's settings.
+
+        The backups themselves stay at the target.
 
         Raises:
-            FailedPrecondition: a volume still asks for backups.
+            FailedPrecondition: a volume still has a backup policy.
         """
         with rpc_errors("remove the backup target"):
             await self._connection.control.SetBackupTarget(backups.SetBackupTargetRequest())
 
     async def records(self) -> builtins.list[BackupRecord]:
-        """Returns the last backup, the next one and any failure of each repository, without contacting the target."""
+        """Returns the status of each backup repository: its last backup, its next backup and any failure.
+
+        The managers answer from their own records, without contacting the backup target.
+        """
         with rpc_errors("list the backups"):
             return list((await self._connection.control.ListBackups(backups.ListBackupsRequest())).records)
 
     async def list(self, volume: str = "") -> builtins.list[SavedBackup]:
-        """Returns the backups that the target has of a volume, or without one of the state, oldest first."""
+        """Lists a volume's backups at the backup target, oldest first.
+
+        Without `volume`, it lists the backups of the cluster's state.
+        """
         request = backups.ListBackupsRequest(repository=repository_of(volume) if volume else STATE)
         with rpc_errors(f"list the backups of {volume or 'the state'}"):
             response = await self._connection.control.ListBackups(request, timeout=TARGET_TIMEOUT_S)
@@ -71,15 +90,19 @@ class Backups:
     async def run(
         self, volumes: Sequence[str] = (), *, on_progress: OnProgress = None, on_saved: OnSaved = None
     ) -> builtins.list[SavedBackup]:
-        """Backs up now, and returns the new backups. They continue if the call is cancelled.
+        """Runs backups immediately, waits for them to finish and returns the new backups.
+
+        Cancelling the call does not stop the backups.
 
         Args:
-            volumes: by default all that have a policy and belong to the caller.
-            on_progress: receives the progress.
-            on_saved: receives each backup when it is complete, also if another fails.
+            volumes: the names of the volumes to back up. The default is all of the caller's volumes that have a backup
+                policy, and for an administrator also the cluster's state and the local images.
+            on_progress: called with the progress of the transfers.
+            on_saved: called with each backup as it completes, even if another backup fails.
 
         Raises:
-            OrchError: the first failure, after everything was tried. Further ones are notices.
+            OrchError: the first failure, raised after every backup has been attempted. Later failures are reported as
+                notices.
         """
         with rpc_errors("back up"):
             outputs = self._connection.control.RunBackups(backups.BackupSelection(volumes=volumes))
@@ -88,16 +111,30 @@ class Backups:
     async def check(
         self, volumes: Sequence[str] = (), *, on_progress: OnProgress = None, on_checked: OnSaved = None
     ) -> builtins.list[SavedBackup]:
-        """Reads and verifies repositories, and returns the newest backup of each. Otherwise it works like `run`."""
+        """Verifies backup repositories by reading them, and returns the newest backup in each repository.
+
+        Args:
+            volumes: the volumes whose repositories to check, with the same default as in `run`.
+            on_progress: called with the progress of the checks.
+            on_checked: called with the newest backup of each repository that passes the check.
+
+        Raises:
+            OrchError: the first failure, raised after every repository has been checked. Later failures are reported as
+                notices.
+        """
         with rpc_errors("check the backups"):
             outputs = self._connection.control.CheckBackups(backups.BackupSelection(volumes=volumes))
             return await self._follow(outputs, on_progress, on_checked)
 
     async def resume(self, *, force: bool = False) -> bool:
-        """Ends the pause of backups and schedules after a restore of the cluster. Returns whether they were paused.
+        """Resumes backups and scheduled jobs, which are paused after the cluster is restored from a backup.
+
+        Returns:
+            Whether they were paused.
 
         Raises:
-            FailedPrecondition: the target cannot be written, or another cluster may use it and `force` is not set.
+            FailedPrecondition: the backup target is not writable, or another cluster may still be using the target and
+                `force` is not set.
         """
         request = backups.ResumeBackupsRequest(force=force)
         with rpc_errors("resume the backups"):

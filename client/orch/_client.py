@@ -1,4 +1,4 @@
-"""`connect`, and the client that it yields."""
+"""The entry point of the library: `connect`, and the `Client` that it yields."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ _MANAGER_ADVICE: Final = (
 
 
 class Client:
-    """A cluster, as one user may see and change it. Get one from `connect`.
+    """A connection to a cluster, with the permissions of one user. Use `connect` to get a client.
 
-    It has a handle for each kind of object: `stacks`, `services`, `jobs`, `tasks`, `containers`, `nodes`, `networks`,
-    `routes`, `volumes`, `images`, `registries`, `secrets`, `configs`, `notifications`, `teams`, `cluster` and `web_ui`.
-    Several asyncio tasks may share a client.
+    The operations are grouped into one attribute, called a handle, for each kind of object: `stacks`, `services`,
+    `jobs`, `tasks`, `containers`, `nodes`, `networks`, `routes`, `volumes`, `backups`, `images`, `registries`,
+    `secrets`, `configs`, `notifications`, `teams`, `cluster` and `web_ui`. Several asyncio tasks may share a client.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -88,12 +88,13 @@ class Client:
         """Returns a client whose calls the audit log attributes to the web UI. It shares this client's connection.
 
         Args:
-            user: the user to act as. Only a manager's Unix socket permits one.
+            user: the user to impersonate, or None to act as the current user. Impersonation works only over a manager's
+                Unix socket.
         """
         return Client(self._connection.with_metadata(((WEB_UI_KEY, "1"), *acting_as(user))))
 
     def with_notices(self, on_notice: NoticeHandler) -> Client:
-        """Returns a client that gives the notices of its calls to another handler. It shares this one's connection."""
+        """Returns a client that shares this client's connection, but passes its notices to `on_notice`."""
         connection = self._connection.with_metadata(())
         connection.on_notice = on_notice
         return Client(connection)
@@ -103,26 +104,26 @@ class Client:
 async def connect(
     host: str | Context | list[Path] = "", *, stale: bool = False, on_notice: NoticeHandler = log_notice
 ) -> AsyncIterator[Client]:
-    """Connects to a cluster for the duration of an ``async with`` block.
+    """Connects to a cluster, and yields a `Client` for the duration of an ``async with`` block.
 
-    If a context names several managers, the client uses one that has a quorum, and moves to another when it fails.
-    Reads are repeated there. An interrupted write raises `OutcomeUnknown`. Calls that outlast the block raise
-    `Cancelled`.
+    If a context lists several managers, the client chooses a manager that has a quorum, and fails over to another if
+    that manager fails. Interrupted reads are retried on the new manager, but an interrupted write raises
+    `OutcomeUnknown`. Calls that are still running when the block ends raise `Cancelled`.
 
     Args:
         host: ``unix:///PATH`` of a manager's socket, ``ssh://[USER@]HOST[:PORT]``, ``tcp://HOST:PORT``, the name of a
-            saved context, or a `Context`. The default is the first of ``$ORCH_HOST``, ``$ORCH_CONTEXT``, the current
-            context and this machine's manager, as for the ``orch`` command. A TCP address takes its certificate from
-            a saved context.
-            A list names the sockets of several managers on this machine.
-        stale: accept reads from a manager without a quorum. They may be out of date.
-        on_notice: receives problems that do not end a call, such as a reconnection. The default logs them as
-            warnings of the logger ``orch.client``.
+            saved context, a `Context`, or a list of the socket paths of several managers on this machine. As for the
+            ``orch`` command, the default is the first of ``$ORCH_HOST``, ``$ORCH_CONTEXT``, the current context and
+            this machine's manager. The certificate for a TCP address is taken from a saved context.
+        stale: accept reads from a manager without a quorum. The results may be out of date.
+        on_notice: called with a `Notice` for each problem that does not end a call, such as a reconnection. The default
+            logs notices as warnings to the logger ``orch.client``.
 
     Raises:
         InvalidArgument: `host` is not a valid address, or its context is damaged.
         NotFound: there is no such context.
-        Unavailable: no manager listens on the socket, or ssh fails. An unreachable TCP address fails the first call.
+        Unavailable: no manager listens on the socket, or ssh fails. For an unreachable TCP address, the first call
+            raises this error instead.
         PermissionDenied: the user may not open the socket.
         Unauthenticated: the context's certificate has expired.
     """
@@ -140,13 +141,14 @@ async def connect(
 
 
 async def choose_manager(context: Context) -> str | None:
-    """Returns the endpoint that `connect` would use now, for programs that take only one address.
+    """Returns the address of the manager that `connect` would use now, for tools that accept only one address.
 
-    A context's only endpoint is returned without a check. Of several, None is returned if none answers.
+    If the context has a single endpoint, that endpoint is returned without being probed. If it has several and none of
+    them responds, the result is None.
 
     Raises:
         InvalidArgument: the context is damaged.
-        Unauthenticated: its certificate has expired.
+        Unauthenticated: the context's certificate has expired.
     """
     async with _open_channels(context, log_notice) as (channels, _):
         failover = FailoverChannel(channels, stale=False)
@@ -154,7 +156,10 @@ async def choose_manager(context: Context) -> str | None:
 
 
 def own_login() -> str:
-    """Returns the name of this process's user, as the Docker API finds it too."""
+    """Returns the login name of this process's effective user, or the numeric UID if the user has no name.
+
+    The Docker API names its local callers in the same way.
+    """
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
@@ -163,9 +168,10 @@ def own_login() -> str:
 
 @asynccontextmanager
 async def connect_control(host: str | Context = "") -> AsyncIterator[ControlAsyncStub]:
-    """Yields the plain gRPC stub of the control API, for scripts that write its requests themselves.
+    """Yields the raw gRPC stub of the control API, for scripts that construct their own requests.
 
-    It calls the first manager of `host` (as in `connect`), does not fail over, and raises gRPC's own errors.
+    `host` has the same meaning as in `connect`. The stub always calls the first manager, does not fail over, and raises
+    gRPC's errors instead of `OrchError`.
     """
     async with _open_channels(find_target(host), log_notice) as (channels, _):
         yield ControlStub(next(iter(channels.values())))
@@ -175,7 +181,12 @@ async def connect_control(host: str | Context = "") -> AsyncIterator[ControlAsyn
 async def _open_channels(
     target: str | Context | list[Path], on_notice: NoticeHandler
 ) -> AsyncIterator[tuple[dict[str, grpc.aio.Channel], str]]:
-    """Yields a channel for each manager, and the user's name on the node unless a certificate names them."""
+    """Opens a gRPC channel to each manager of `target`, and closes the channels on exit.
+
+    Yields:
+        The channels by socket path or address, and the user's login name on the node. The name is empty if a
+            certificate identifies the user, or if `target` is a list of sockets.
+    """
     async with AsyncExitStack() as stack:
         if isinstance(target, Context) and target.ssh_url:
             channel, login = await stack.enter_async_context(ssh_channel(target.ssh_url, on_notice))
@@ -197,7 +208,10 @@ def _channels(target: str | Context | list[Path]) -> dict[str, grpc.aio.Channel]
 
 
 async def check_manager_socket(path: str) -> None:
-    """Raises `Unavailable` if no manager listens, with the daemon's explanation if the daemon answers."""
+    """Checks that a manager is listening on a Unix socket, and raises `Unavailable` if not.
+
+    If the node's daemon is running, the error includes the daemon's explanation of why there is no manager.
+    """
     try:
         check_socket(path, "the manager", _MANAGER_ADVICE)
     except Unavailable as error:

@@ -1,4 +1,4 @@
-"""The handle for the cluster as a whole."""
+"""The `client.cluster` handle, for operations that concern the whole cluster."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ _BACKUP_TIMEOUT_S: Final = 180.0
 
 
 class ClusterHandle:
-    """The cluster as a whole: its settings, trust, events and backups.
+    """Manages the cluster as a whole: its settings, status, certificates, users, events and state backups.
 
-    Changes, tokens, keys, backups and the audit log are for admins. Other users get `PermissionDenied`.
+    Only administrators may make changes, or read tokens, keys, backups and the audit log. Other users get
+    `PermissionDenied`.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -46,23 +47,24 @@ class ClusterHandle:
     async def info(
         self, *, all_managers: bool = False, timeout_s: float = CALL_TIMEOUT_S
     ) -> control.ClusterInfoResponse:
-        """Returns the cluster, its datastore, its managers, its quota usage and its object counts.
+        """Returns an overview of the cluster: its settings, datastore, managers, quota usage and object counts.
 
-        On etcd, administrators also get ``datastore``: etcd's health as the manager that answers sees it.
+        If the cluster uses etcd, administrators also get the field ``datastore``, with etcd's health as seen by the
+        manager that answers.
 
         Args:
-            all_managers: add what the other managers find wrong with etcd to ``datastore.findings``.
-            timeout_s: the time limit in seconds.
+            all_managers: also add the etcd problems that the other managers have found to ``datastore.findings``.
+            timeout_s: the timeout in seconds.
         """
         request = control.ClusterInfoRequest(all_managers=all_managers)
         with rpc_errors("read the cluster state"):
             return await self._connection.control.ClusterInfo(request, timeout=timeout_s)
 
     async def get(self, *, stale: bool = False, timeout_s: float = CALL_TIMEOUT_S) -> Cluster:
-        """Returns the stored cluster, whose ``spec`` holds the settings.
+        """Returns the stored `Cluster` object, whose ``spec`` contains the cluster's settings.
 
         Args:
-            stale: accept the manager's own copy, without asking the leader.
+            stale: accept the connected manager's own copy, which may be out of date, without asking the leader.
             timeout_s: how long to wait for the answer, in seconds.
         """
         request = control.GetRequest(kind=OBJECT_KIND_CLUSTER, stale=stale)
@@ -70,10 +72,10 @@ class ClusterHandle:
             return (await self._connection.control.Get(request, timeout=timeout_s)).object.cluster
 
     async def update(self, cluster: Cluster, spec: ClusterSpec) -> WriteResult[Cluster]:
-        """Replaces the settings.
+        """Replaces the cluster's settings with `spec`, and returns the updated cluster with any warnings.
 
         Raises:
-            OutOfDate: the cluster has changed since `cluster` was read. `edit` retries instead.
+            OutOfDate: the cluster has changed since `cluster` was read. Use `edit` to retry automatically.
         """
         request = control.UpdateRequest(
             kind=OBJECT_KIND_CLUSTER,
@@ -86,7 +88,10 @@ class ClusterHandle:
         return WriteResult(response.object.cluster, tuple(response.warnings))
 
     async def edit(self, edit: Callable[[ClusterSpec], None]) -> WriteResult[Cluster]:
-        """Changes the settings with a function that edits them in place. It runs again after a concurrent change."""
+        """Reads the cluster's settings, calls `edit` to modify them in place, and stores the result.
+
+        If another client changes the cluster in between, `edit` is called again with the new settings.
+        """
 
         async def attempt() -> WriteResult[Cluster]:
             cluster = await self.get()
@@ -98,7 +103,10 @@ class ClusterHandle:
     # ---- status ----------------------------------------------------------------------------------
 
     async def snapshot(self) -> Snapshot:
-        """Returns what the user may see of the cluster. Without a leader, that is one manager's own copy."""
+        """Returns a `Snapshot` of the cluster's current state, limited to what the user may see.
+
+        If there is no leader, the snapshot is read from the connected manager's own copy, which may be out of date.
+        """
         info = await self.info()
         if not info.no_leader_for_ms:
             with suppress(Unavailable):  # the leader may have lost its quorum without knowing it yet
@@ -107,10 +115,10 @@ class ClusterHandle:
         return await read_snapshot(self._connection.allowing_stale(), info, self._past_events)
 
     async def status(self, stack: str = "", *, snapshot: Snapshot | None = None) -> list[ClusterProblem]:
-        """Returns what needs attention, worst first. It works without a leader.
+        """Returns the cluster's current problems, most severe first. This works even without a leader.
 
         Args:
-            stack: only the problems of this stack, their causes, and a missing leader.
+            stack: return only the problems of this stack, their causes, and the problem of a missing leader.
             snapshot: the state to examine, if the caller has already read it with `snapshot`.
 
         Raises:
@@ -119,10 +127,10 @@ class ClusterHandle:
         return find_status(snapshot or await self.snapshot(), stack)
 
     async def explain(self, reference: str, *, kind: str = "") -> Explanation:
-        """Returns what led to the state of a service, task, node or stack, and what it waits for.
+        """Explains how a service, task, node or stack got into its current state, and what it is waiting for.
 
         Args:
-            reference: its name or ID. If it no longer exists, the stored events explain it.
+            reference: the object's name or ID. An object that no longer exists is explained from stored events.
             kind: ``service``, ``task``, ``node`` or ``stack``, if the name alone is ambiguous.
 
         Raises:
@@ -132,7 +140,10 @@ class ClusterHandle:
         return await explain_reference(self._connection, self._past_events, await self.snapshot(), reference, kind)
 
     async def with_autoscaling(self, snapshot: Snapshot, service_id: str) -> Snapshot:
-        """Returns a snapshot with the usage of a service, if that is autoscaled and the leader answers."""
+        """Returns a copy of `snapshot` that includes the autoscaler's usage measurements for a service.
+
+        The snapshot is returned unchanged if the service is not autoscaled, or if the leader does not answer.
+        """
         return await with_autoscaling(self._connection, snapshot, service_id)
 
     async def _past_events(self, **options: Any) -> list[control.ClusterEvent]:
@@ -142,7 +153,10 @@ class ClusterHandle:
     # ---- trust -----------------------------------------------------------------------------------
 
     async def join_tokens(self, *, rotate_worker: bool = False, rotate_manager: bool = False) -> ca.JoinTokensResponse:
-        """Returns the tokens and manager addresses for `Daemon.join`. Rotating a token invalidates the old one."""
+        """Returns the worker and manager join tokens, and the managers' addresses, for use with `Daemon.join`.
+
+        `rotate_worker` and `rotate_manager` first replace the respective token, which invalidates the old token.
+        """
         request = ca.JoinTokensRequest(rotate_worker=rotate_worker, rotate_manager=rotate_manager)
         with rpc_errors(f"{'rotate' if rotate_worker or rotate_manager else 'show'} the join token"):
             return await self._connection.ca.JoinTokens(request)
@@ -155,14 +169,15 @@ class ClusterHandle:
     async def rotate_root_ca(
         self, *, wait: bool = True, on_progress: Callable[[ca.RootStatusResponse], object] = lambda _: None
     ) -> ca.RootStatusResponse:
-        """Replaces the root CA without downtime. The join tokens change, and users need new certificates.
+        """Replaces the cluster's root CA without downtime, and returns the latest status of the rotation.
 
-        Nodes no longer trust the root in earlier backups, so take a new one.
+        The join tokens change, and users need new certificates. Take a new backup afterwards, because nodes no longer
+        trust the root CA in earlier backups.
 
         Args:
             wait: return only when every node has dropped the old root, or when the rotation has revoked this client's
                 certificate. A node that is down delays this indefinitely.
-            on_progress: receives the status about twice a second while waiting.
+            on_progress: called with the status about twice a second while waiting.
         """
         with rpc_errors("rotate the root certificate"):
             status = await self._connection.ca.RotateRoot(ca.RotateRootRequest())
@@ -181,15 +196,15 @@ class ClusterHandle:
     async def issue_user_certificate(
         self, csr_pem: bytes, user: str, role: UserRole, *, team: str = "", lifetime_ms: int = 0
     ) -> ca.IssueUserCertificateResponse:
-        """Signs the certificate for a `Context`, and adds the user if the name is new.
+        """Issues a user's client certificate for a `Context`, and adds the user if the name is new.
 
-        The user's earlier certificates stay valid, unless the role or the team differs.
+        The user's earlier certificates stay valid, unless the role or the team changes.
 
         Args:
-            csr_pem: a signing request (RFC 2986) for the user's key. Only its public key is used.
-            user: the name in the audit log.
-            role: what the user may do.
-            team: the team of a user with the role ``deploy``, who needs one.
+            csr_pem: a certificate signing request (RFC 2986) for the user's key. Only its public key is used.
+            user: the user's name, as it appears in the audit log.
+            role: the role that determines what the user may do.
+            team: the user's team, which the role ``deploy`` requires.
             lifetime_ms: the validity period, or 0 for the default.
         """
         request = ca.IssueUserCertificateRequest(
@@ -208,7 +223,9 @@ class ClusterHandle:
             return list((await self._connection.ca.ListUsers(ca.ListUsersRequest())).users)
 
     async def remove_user(self, user: str) -> list[str]:
-        """Revokes all certificates of a user, which ends the user's connections within seconds. Returns warnings.
+        """Revokes all certificates of a user, and returns the manager's warnings.
+
+        The user's open connections are closed within seconds.
 
         Raises:
             NotFound: there is no such user.
@@ -219,9 +236,10 @@ class ClusterHandle:
     async def issue_server_certificate(
         self, *names: str, for_browsers: bool = False
     ) -> ca.IssueServerCertificateResponse:
-        """Returns a key and a TLS certificate for DNS names and IP addresses. Only the manager's socket serves this.
+        """Issues a TLS server certificate for the given DNS names and IP addresses, and returns it with its key.
 
-        The certificate lasts an hour, or 30 days with `for_browsers`.
+        The call works only over a manager's Unix socket. The certificate is valid for an hour, or for 30 days with
+        `for_browsers`.
         """
         with rpc_errors("get a server certificate from this node's manager"):
             return await self._connection.ca.IssueServerCertificate(
@@ -235,11 +253,15 @@ class ClusterHandle:
             return (await self._connection.control.GetUnlockKey(control.GetUnlockKeyRequest())).unlock_key
 
     async def set_autolock(self, *, enabled: bool) -> str:
-        """Sets whether managers need a key to decrypt their state when they start. Returns the `unlock_key`."""
+        """Turns autolock on or off. With autolock, a manager needs the unlock key to decrypt its state at startup.
+
+        Returns:
+            The unlock key, or an empty string if autolock is now off.
+        """
         return await self._unlock_key(control.UNLOCK_KEY_ACTION_LOCK if enabled else control.UNLOCK_KEY_ACTION_DISABLE)
 
     async def rotate_unlock_key(self) -> str:
-        """Invalidates the unlock key and returns the new one."""
+        """Replaces the autolock unlock key, and returns the new key. The old key becomes invalid."""
         return await self._unlock_key(control.UNLOCK_KEY_ACTION_ROTATE)
 
     async def _unlock_key(self, action: control.UnlockKeyAction.ValueType) -> str:
@@ -251,7 +273,9 @@ class ClusterHandle:
         return response.unlock_key
 
     async def backup(self, file: BinaryIO) -> None:
-        """Writes the state to a file or pipe, for `Daemon.restore`. It contains all secrets and keys unencrypted.
+        """Writes a backup of the cluster's state to a file or pipe, in the format that `Daemon.restore` reads.
+
+        The backup contains all secrets and keys unencrypted.
 
         Raises:
             Unavailable: the backup is incomplete.
@@ -268,11 +292,14 @@ class ClusterHandle:
             raise Unavailable("cannot create a backup", "the manager sent an incomplete backup", "try again")
 
     async def migrate(self, datastore: ExternalDatastore | None) -> control.MigrateResponse:
-        """Moves the state to etcd, or with None to the managers' own disks. Returns when all managers use it.
+        """Migrates the cluster's state to an external etcd, or to the embedded datastore if `datastore` is None.
 
-        Tasks keep running, and writes wait. The state is removed from where it was. If it is at the datastore's prefix
-        already, only the managers' endpoints, files and compaction change, so the call is safe to repeat. On a cluster
-        that uses etcd, the prefix, files and compaction stay as they are unless `datastore` names them.
+        The call returns when all managers use the new datastore. Meanwhile, tasks keep running and writes wait. The
+        state is then removed from the old datastore.
+
+        If the state is already at the given etcd prefix, only the managers' endpoints, files and compaction setting
+        change, so the call is idempotent. On a cluster that uses etcd, the prefix, files and compaction keep their
+        current values unless `datastore` sets them.
 
         Raises:
             Unavailable, FailedPrecondition: a manager or etcd cannot be reached or used, and nothing was changed.
@@ -293,15 +320,19 @@ class ClusterHandle:
     # ---- events ----------------------------------------------------------------------------------
 
     async def watch(self, *kinds: str, brief: bool = False, stale: bool = False) -> AsyncGenerator[control.WatchEvent]:
-        """Yields the objects that exist, an event with ``WATCH_ACTION_SNAPSHOT_END``, and then every change.
+        """Watches the cluster's objects, and yields an event for each existing object and then for every change.
+
+        An event with the action ``WATCH_ACTION_SNAPSHOT_END`` separates the existing objects from the changes.
 
         Args:
-            *kinds: such as ``node``, ``stack``, ``service`` and ``task``. The default is all kinds.
-            brief: as in `Objects.list`.
+            *kinds: the kinds of object, such as ``node``, ``stack``, ``service`` and ``task``. The default is all
+                kinds.
+            brief: leave out the same fields as `Objects.list` does with `brief`.
             stale: start even if the manager has no quorum.
 
         Raises:
-            Unavailable: the manager has gone, or the changes were not read fast enough. Start a new watch.
+            Unavailable: the connection to the manager was lost, or the caller did not read the changes fast enough.
+                Start a new watch.
         """
         request = _watch_request(kinds, brief=brief, stale=stale)
         with rpc_errors("watch the cluster"):
@@ -313,7 +344,10 @@ class ClusterHandle:
                         yield event
 
     def watched_copy(self, *kinds: str, brief: bool = False, stale: bool = False) -> WatchedCopy:
-        """Returns a local copy of the objects that `watch` selects. It reconnects for as long as it takes."""
+        """Returns a `WatchedCopy`: a local cache of the cluster's objects that a watch keeps up to date.
+
+        The arguments are those of `watch`. After an outage, the copy keeps trying to reconnect, without a timeout.
+        """
         request = _watch_request(kinds, brief=brief, stale=stale)
         return WatchedCopy(self._connection, request, "watch the cluster", gives_up=False)
 
@@ -327,19 +361,20 @@ class ClusterHandle:
         follow: bool = True,
         **where: str | Iterable[str],
     ) -> AsyncGenerator[control.ClusterEvent]:
-        """Yields what has happened in the cluster, oldest first, and then what happens.
+        """Yields the cluster's events, oldest first, and by default keeps following new events.
 
-        After an outage it resumes without a gap or a repeat. Where the managers lack events, it yields one with the
-        action ``gap``. `orch_model.events.describe_event` puts an event into words.
+        After an outage, the stream resumes without losing or repeating events. If the managers no longer have some
+        events, an event with the action ``gap`` marks the place. `orch_model.events.describe_event` turns an event into
+        readable text.
 
         Args:
-            *filters: conditions, as in `Objects.list`.
-            since_unix_ms: start at this time. Without it and `last`, a call that follows yields only new events.
+            *filters: conditions that the events must meet, as in `Objects.list`.
+            since_unix_ms: start at this time. If neither this nor `last` is set, `follow` yields only new events.
             until_unix_ms: end at this time. 0 means no limit.
-            last: yield only this many of the past events, the newest. 0 means all.
+            last: yield only this many of the most recent past events. 0 means all.
             min_level: skip the events below this level. ``EVENT_LEVEL_CHANGE`` skips the details.
-            follow: continue with new events.
-            **where: conditions with the keys ``id``, ``name``, ``label``, ``stack``, ``service`` and ``node``.
+            follow: continue with new events after the past ones.
+            **where: further conditions, with the keys ``id``, ``name``, ``label``, ``stack``, ``service`` and ``node``.
 
         Raises:
             Unavailable: reconnecting failed.
@@ -355,7 +390,7 @@ class ClusterHandle:
         stream = resuming(self._connection, lambda: self._connection.control.Events(request), "read the events")
         async with aclosing(stream) as events:
             async for event in events:
-                # `resuming` sends the same request again after an outage.
+                # `resuming` sends this request again after an outage, so make it continue after this event.
                 request.after_position = event.position
                 request.last = 0
                 if event.action:
@@ -364,9 +399,9 @@ class ClusterHandle:
     async def object_events(
         self, *, since_unix_ns: int = 0, follow: bool = False
     ) -> AsyncGenerator[control.ObjectEvent]:
-        """Yields the retained creations, updates and removals of objects, which ``docker events`` shows.
+        """Yields the stored events for the creation, update and removal of objects, as ``docker events`` shows them.
 
-        With `follow`, it continues with new ones until the connection fails.
+        With `follow`, it continues with new events until the connection fails.
         """
         request = control.ObjectEventsRequest(since_unix_ns=since_unix_ns, follow=follow)
         with rpc_errors("read the cluster's events"):
@@ -377,10 +412,10 @@ class ClusterHandle:
     async def audit_log(
         self, *, since_unix_ms: int = 0, until_unix_ms: int = 0, follow: bool = False
     ) -> AsyncGenerator[control.AuditLogResponse]:
-        """Yields the audit records of all managers in pages, and with `follow` continues with new ones.
+        """Yields the audit records of all managers, one page at a time, and with `follow` continues with new records.
 
-        A page names the managers that did not answer in ``missing_managers``. Each of them also causes a notice.
-        Records after `until_unix_ms` are skipped, and following ends then. 0 means no limit.
+        If a manager does not answer, the page lists it in ``missing_managers`` and a notice is sent. Records after
+        `until_unix_ms` are skipped, and following ends at that time. 0 means no limit.
 
         Raises:
             Unavailable: reconnecting failed.
@@ -406,12 +441,12 @@ class ClusterHandle:
                 await asyncio.sleep(_POLL_S)
 
     async def report_refusal(self, action: str, subject: str, reason: str) -> None:
-        """Records in the audit log that this program refused something.
+        """Adds a record to the audit log for something that the client itself has refused, such as an unsafe archive.
 
         Args:
-            action: what was tried, such as ``copy files from web.1``.
-            subject: the object, such as ``task web.1``.
-            reason: one of the reasons that the audit log knows. It does not record other text.
+            action: what was attempted, such as ``copy files from web.1``.
+            subject: the object of the action, such as ``task web.1``.
+            reason: one of the predefined `Denial` reasons. The audit log does not record any other text.
         """
         request = control.ReportRefusalRequest(action=action, object=subject, reason=reason)
         with rpc_errors("record a denial"):

@@ -1,4 +1,4 @@
-"""The daemon of the local node."""
+"""The client for a node's daemon, `orchd`, which creates, joins, leaves and restores clusters."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ _CHUNK_BYTES: Final = 1024 * 1024
 
 
 class Daemon:
-    """The daemon ``orchd`` on this machine, which answers whether or not the node is in a cluster.
+    """A connection to the daemon ``orchd`` of one node, which answers whether or not the node is in a cluster.
 
-    Get one from `connect_daemon`.
+    Use `connect_daemon` to get an instance.
 
-    `init`, `join`, `unlock`, `recover`, `restore` and `restore_from` wait for a slow manager for as long as its process
-    is alive, and send notices meanwhile. They raise `FailedPrecondition` if the manager exits, and `Unavailable` if it
-    keeps reporting a problem. To limit the wait, use `asyncio.timeout`. The manager then continues to start.
+    `init`, `join`, `unlock`, `recover`, `restore` and `restore_from` wait for the node's manager to start for as long
+    as the manager's process is alive, and send notices meanwhile. They raise `FailedPrecondition` if the manager exits,
+    and `Unavailable` if it keeps reporting a problem. To limit the wait, use `asyncio.timeout`; the manager continues
+    to start after the timeout.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -47,7 +48,7 @@ class Daemon:
         """Returns the node's ID, role and membership state.
 
         Args:
-            with_host: also describe the machine, which reads its disk.
+            with_host: also describe the machine, which requires the daemon to read from disk.
             timeout_s: how long to wait for the answer, in seconds.
         """
         request = daemon.NodeInfoRequest(with_host=with_host)
@@ -64,15 +65,15 @@ class Daemon:
         availability: NodeAvailability.ValueType = NODE_AVAILABILITY_ACTIVE,
         datastore: ExternalDatastore | None = None,
     ) -> daemon.InitClusterResponse:
-        """Creates a cluster with this node as its manager. The daemon chooses the addresses that are left empty.
+        """Creates a cluster with this node as its first manager. The daemon chooses any address that is left empty.
 
         Args:
-            spec: the settings that differ from the defaults.
-            advertise_address: ``HOST[:PORT]`` at which other nodes reach this node.
-            listen_address: ``HOST[:PORT]`` on which the manager listens.
+            spec: the cluster settings that differ from the defaults.
+            advertise_address: the ``HOST[:PORT]`` at which other nodes reach this node.
+            listen_address: the ``HOST[:PORT]`` on which the manager listens.
             data_path_address: the address or interface for traffic between tasks.
             availability: whether the node accepts tasks.
-            datastore: the etcd that keeps the state. By default, the managers keep it themselves.
+            datastore: an etcd cluster in which to store the state. The default is the managers' embedded datastore.
 
         Raises:
             FailedPrecondition: the node is in a cluster already, or etcd cannot be used.
@@ -101,10 +102,13 @@ class Daemon:
         datastore_cert_file: FilePath = "",
         datastore_key_file: FilePath = "",
     ) -> daemon.JoinClusterResponse:
-        """Joins a cluster through the manager at ``HOST[:PORT]``. The options are those of `init`.
+        """Joins this node to a cluster through the manager at ``HOST[:PORT]``.
 
-        The token comes from `ClusterHandle.join_tokens`, and determines the node's role. If the state is in etcd, a
-        manager needs a client certificate of its own: at the same paths as on `manager`, or at the given ones.
+        The token comes from `ClusterHandle.join_tokens`, and determines the node's role. The addresses and
+        `availability` have the same meaning as in `init`.
+
+        If the cluster's state is in etcd, a new manager needs its own client certificate and key for etcd. They are
+        read from `datastore_cert_file` and `datastore_key_file`, or by default from the same paths as on `manager`.
 
         Raises:
             FailedPrecondition: the node is in another cluster, or has joined but cannot use etcd yet.
@@ -125,7 +129,10 @@ class Daemon:
             return await self._connection.daemon.JoinCluster(request, timeout=None)
 
     async def leave(self, *, force: bool = False) -> tuple[str, ...]:
-        """Leaves the cluster, which stops this node's containers and deletes its service logs. Returns notes.
+        """Makes this node leave its cluster, which stops the node's containers and deletes its service logs.
+
+        Returns:
+            The daemon's notes for the user.
 
         Raises:
             FailedPrecondition: the cluster needs this manager, and `force` is not set.
@@ -141,9 +148,10 @@ class Daemon:
             await self._connection.daemon.UnlockCluster(request, timeout=None)
 
     async def recover(self) -> daemon.RecoverClusterResponse:
-        """Makes this manager the only one, after a permanent loss of quorum.
+        """Recovers from a permanent loss of quorum by making this node the cluster's only manager.
 
-        If the other managers still have a quorum, this splits the cluster in two. It is refused on etcd.
+        If the other managers still have a quorum, this causes split brain. The call is refused if the cluster uses
+        etcd.
         """
         request = daemon.RecoverClusterRequest()
         with rpc_errors("recover the cluster"), self._waiting_for("the manager to start"):
@@ -158,9 +166,10 @@ class Daemon:
         data_path_address: str = "",
         datastore: ExternalDatastore | None = None,
     ) -> daemon.RestoreClusterResponse:
-        """Recreates a cluster from a `ClusterHandle.backup`, with this node as its manager. See `init` for the options.
+        """Recreates a cluster from a file that `ClusterHandle.backup` wrote, with this node as its manager.
 
-        A backup can be restored to either datastore, whichever it came from.
+        The options have the same meaning as in `init`. A backup can be restored to etcd or to the embedded datastore,
+        regardless of which datastore it came from.
 
         Raises:
             InvalidArgument: the file is not a complete backup.
@@ -187,11 +196,17 @@ class Daemon:
         data_path_address: str = "",
         datastore: ExternalDatastore | None = None,
     ) -> AsyncGenerator[daemon.RestoreProgress]:
-        """Works like `restore`, with the newest state and the images at a backup target. The last report is the result.
+        """Recreates a cluster from the state and images at a backup target, with this node as its manager.
 
-        Unless `keep_nodes` is set, the old nodes are removed and their volumes are lost until `Volumes.restore` brings
-        them back. On a node of that cluster, this only loads the missing images.
-        `at` chooses the last state up to that time, in Unix milliseconds.
+        It restores the newest backup of the state, or the last backup up to the time `at`, in Unix milliseconds. The
+        addresses and `datastore` have the same meaning as in `init`.
+
+        Unless `keep_nodes` is set, the old nodes are removed from the cluster, and their volumes count as lost until
+        `Volumes.restore` restores them. If this node already belongs to that cluster, the call only loads the missing
+        images.
+
+        Yields:
+            Progress reports. The last report is the result.
 
         Raises:
             FailedPrecondition: the target cannot be read, the key is wrong, or the node is in another cluster.
@@ -213,7 +228,7 @@ class Daemon:
                     yield report
 
     async def container_events(self, *, since_unix_ns: int = 0, follow: bool = False) -> AsyncGenerator[ObjectEvent]:
-        """Yields the retained events of this node's containers, and with `follow` continues with new ones."""
+        """Yields the stored events of this node's containers, and with `follow` continues with new events."""
         request = ObjectEventsRequest(since_unix_ns=since_unix_ns, follow=follow)
         with rpc_errors("read the node's events"):
             async with closing_call(self._connection.daemon.ContainerEvents(request)) as events:
@@ -243,14 +258,14 @@ async def connect_daemon(
     """Connects to the daemon on this machine or at an ssh address, for example to create or join a cluster.
 
     Args:
-        host: as in `connect`. The daemon's socket is next to the manager's.
+        host: the node, in the same forms as in `connect`. The daemon's socket is next to the manager's.
         wait_s: how many seconds to wait for the socket of a daemon that is still starting.
-        on_notice: as in `connect`.
+        on_notice: called for each problem that does not end a call, as in `connect`.
 
     Raises:
         InvalidArgument: `host` is a remote manager that is not reached through ssh.
         Unavailable: the daemon is not running.
-        PermissionDenied: the user may not open its socket.
+        PermissionDenied: the user may not open the daemon's socket.
     """
     target = find_target(host)
     if isinstance(target, Context) and target.ssh_url:
@@ -261,7 +276,7 @@ async def connect_daemon(
     path = daemon_socket(host)
     while not os.access(path, os.F_OK) and time.monotonic() < deadline_s:
         await asyncio.sleep(_POLL_S)
-        path = daemon_socket(host)  # It changes when a rootless daemon starts.
+        path = daemon_socket(host)  # The default path changes once a rootless daemon has started.
     if sys.platform != "linux" or os.geteuid() == 0:
         advice = "start it: systemctl start orchd, or `orch playground up`"
     else:

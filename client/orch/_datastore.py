@@ -1,4 +1,4 @@
-"""The choice of an etcd cluster for the managers' state."""
+"""Defines the settings with which a cluster stores its state in an external etcd."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ FilePath = str | os.PathLike[str]
 
 @dataclass(frozen=True, slots=True)
 class ExternalDatastore:
-    """An etcd cluster that holds the state in place of the managers' own disks.
+    """The settings of an etcd cluster that stores the cluster's state, instead of the embedded datastore.
 
-    The files are PEM files on the manager's host. Relative paths start at the current directory.
+    The files are PEM files on the manager's host. Relative paths are resolved against the current directory.
     """
 
     #: The client URLs of etcd's members, as a list or separated by commas.
@@ -24,18 +24,19 @@ class ExternalDatastore:
     ca_file: FilePath = ""
     #: The manager's client certificate, if etcd requires one.
     cert_file: FilePath = ""
-    #: The key of that certificate.
+    #: The private key of the client certificate.
     key_file: FilePath = ""
-    #: What all of this cluster's keys start with. The default is ``/orch/``.
+    #: The prefix of all of this cluster's keys in etcd. The default is ``/orch/``.
     prefix: str = ""
-    #: Whether orch compacts etcd's history. Turn it off if etcd has other users and its owner compacts it.
-    #: None means on, or for a migration from etcd, as before.
+    #: Whether orch compacts etcd's history. Turn this off if etcd is shared with other applications and its operator
+    #: compacts it. None means on, except that a migration from etcd keeps the current setting.
     compaction: bool | None = None
-    #: Whether to replace another cluster's state at the prefix. This is refused while one of its managers is running.
+    #: Whether to overwrite another cluster's state at the prefix. This is refused while a manager of that cluster is
+    #: running.
     overwrite: bool = False
 
     def to_spec(self) -> DatastoreSpec:
-        """Returns the message for a request, with absolute paths."""
+        """Returns these settings as a `DatastoreSpec` message for a request, with the file paths made absolute."""
         endpoints = self.endpoints.split(",") if isinstance(self.endpoints, str) else self.endpoints
         return DatastoreSpec(
             endpoints=[endpoint.strip() for endpoint in endpoints],
@@ -48,5 +49,8 @@ class ExternalDatastore:
 
 
 def absolute_path(path: FilePath) -> str:
-    """Returns the absolute form of a path, or an empty string for none. Links are kept: renewals often change them."""
+    """Returns the absolute form of a path, or an empty string if the path is empty.
+
+    Symlinks are not resolved, because certificate renewals often point them to new files.
+    """
     return os.path.abspath(path) if path else ""

@@ -1,4 +1,4 @@
-"""The results of deploying and removing stacks."""
+"""Defines the results of deploying, stopping, starting and removing stacks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from orch_rpc.errors import NotFound
 
 @dataclass(frozen=True)
 class Deployment:
-    """A release of a stack that the cluster has stored. Its tasks may not be running yet."""
+    """The result of a deploy or rollback: a release of a stack that the cluster has stored.
+
+    The release's tasks may not be running yet.
+    """
 
     #: The stack's name.
     name: str
@@ -32,11 +35,11 @@ class Deployment:
     changes: Sequence[ObjectChange] = ()
     #: The manager's warnings about the stack, as sentences for the user.
     warnings: tuple[str, ...] = ()
-    #: The privileges beyond the default policy that its services have because an administrator deployed them.
+    #: The privileges beyond the default policy that the stack's services have because an administrator deployed them.
     grants: Sequence[Grant] = ()
     #: The last successful release before this one, which `Stacks.rollback` returns to. 0 if there is none.
     last_successful_release: int = 0
-    #: For a rollback, the release that it has restored.
+    #: For a rollback, the number of the release that it has restored. Otherwise 0.
     restored_release: int = 0
     #: Whether the leader returns to `last_successful_release` if this release fails.
     is_atomic: bool = False
@@ -44,7 +47,7 @@ class Deployment:
 
 @dataclass(frozen=True)
 class StackStateChange:
-    """A stop or start that the cluster has stored. The tasks may not have followed yet."""
+    """The result of stopping or starting a stack's services. The tasks may not have stopped or started yet."""
 
     #: The stack's name.
     name: str
@@ -52,9 +55,9 @@ class StackStateChange:
     id: str
     #: The full names of the services, including the other members of their pods.
     services: tuple[str, ...]
-    #: Those of them that were not in the requested state already.
+    #: The names in `services` that were not already in the requested state.
     changed: tuple[str, ...]
-    #: When it was requested, in milliseconds since the Unix epoch.
+    #: When the stop or start was requested, in milliseconds since the Unix epoch.
     started_at_unix_ms: int
 
 
@@ -63,15 +66,15 @@ class ServiceRevision(enum.Enum):
 
     #: No task of an earlier revision is left.
     NEW = "new"
-    #: Its update has stopped halfway.
+    #: The update has stopped halfway, so tasks of both the old and the new revision are running.
     MIXED = "partly new"
-    #: It was rolled back, or its update has not begun.
+    #: The service was rolled back, or its update has not begun.
     OLD = "old"
 
 
 @dataclass(frozen=True)
 class StackRemoval:
-    """The removal of a stack."""
+    """The result of removing a stack: the objects that are being removed, and the volumes that are kept."""
 
     #: The stack's name.
     name: str
@@ -84,7 +87,7 @@ class StackRemoval:
 
 
 def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: int) -> Deployment:
-    """Returns the release that a deploy or a rollback has stored."""
+    """Converts the manager's response to a deploy or a rollback into a `Deployment`."""
     services = (each for each in response.changes if each.kind == OBJECT_KIND_SERVICE)
     return Deployment(
         name=name,
@@ -103,11 +106,14 @@ def deployment_of(name: str, response: ApplyStackResponse, started_at_unix_ms: i
 
 
 def service_revision(service: Service, running: set[int]) -> ServiceRevision:
-    """Classifies a service by the `spec_version` of its running tasks."""
+    """Returns whether a service runs its new revision, its old revision or a mix of both.
+
+    `running` has the `spec_version` of each of the service's running tasks.
+    """
     is_rolled_back = service.update_status.state in ROLLBACK_STATES
     has_new = service.spec_version in running
     has_old = bool(running - {service.spec_version})
-    if is_rolled_back:  # The service's spec is the old one again.
+    if is_rolled_back:  # After a rollback, the service's current spec is the old revision.
         has_old, has_new = has_new, has_old
     if has_old and has_new:
         return ServiceRevision.MIXED
@@ -116,7 +122,7 @@ def service_revision(service: Service, running: set[int]) -> ServiceRevision:
 
 
 def latest_deployment(stack: Stack) -> Deployment:
-    """Returns the current release of a stack. Raises `NotFound` if the stack is being removed."""
+    """Returns a stack's current release as a `Deployment`, or raises `NotFound` if the stack is being removed."""
     name = stack.annotations.name
     release = stack.current
     if stack.pending_delete:

@@ -1,4 +1,7 @@
-"""The node's end of a connection through ssh. `orch._connection.ssh` is the other."""
+"""Implements ``orch system dial-stdio``, the node's end of a connection through ssh.
+
+The client's end is `orch._connection.ssh`.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,13 @@ from orch_support.stdio import relay
 
 
 def dial_stdio(host: str = "", *, daemon: bool = False) -> int:
-    """Connects standard input and output to a socket of this node, and returns an exit status when it closes.
+    """Relays standard input and output to this node's manager socket, and returns an exit status when it closes.
 
-    ``orch system dial-stdio`` calls it for a client that has logged in with ssh. Scripts do not need it.
+    ``orch system dial-stdio`` calls this function for a client that has logged in with ssh. Scripts do not need it.
 
     Args:
-        host: as in `connect`, but a remote cluster is ignored: the client has asked for this node.
+        host: the manager's socket, as in `connect`. If it selects a remote cluster, the local manager is used instead,
+            because the client has asked for this node.
         daemon: connect to the daemon instead of the manager.
     """
     try:

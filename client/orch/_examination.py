@@ -1,4 +1,4 @@
-"""Tests the network between the nodes."""
+"""Runs the network diagnostics behind `Nodes.examine_network`, which test the connectivity between all nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,14 @@ from orch_rpc.errors import Unavailable
 
 
 async def examine(connection: Connection, members: Sequence[Node], cluster: Cluster) -> Examination:
-    """Opens an examination on all nodes, lets them probe each other, and closes it."""
+    """Tests the network between all nodes, and returns the results of the nodes' checks and probes.
+
+    An examination has three steps on every ready node. Opening it runs the node's local checks, then the nodes probe
+    each other, and closing it also reads each node's clock.
+
+    Raises:
+        Unavailable: no node responds.
+    """
     nodes = [
         ExaminedNode(
             node_id=node.id,
@@ -76,7 +83,7 @@ async def _step(
     nodes: Sequence[ExaminedNode],
     data_path_port: int = 0,
 ) -> dict[str, NodeCallResult]:
-    """Runs one step on every ready node and returns the results by node ID."""
+    """Runs one step of a network examination on every ready node, and returns the results by node ID."""
     call = NetworkExamineCall(examination_id=identifier, step=step, nodes=nodes, data_path_port=data_path_port)
     responses = await ask_nodes(connection, NodeCall(network_examine=call), "examine the network")
     return {response.node_id: response.result for response in responses}

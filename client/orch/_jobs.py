@@ -1,4 +1,4 @@
-"""Jobs and their runs."""
+"""The `client.jobs` handle, which lists jobs, starts them and follows their runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _POLL_S: Final = 0.25
 
 
 class Job(NamedTuple):
-    """A job and its history."""
+    """A job's service, together with its recent runs and their tasks."""
 
     service: Service
     #: The latest runs, oldest first.
@@ -32,7 +32,7 @@ class Job(NamedTuple):
 
 
 class Jobs:
-    """The services whose tasks run to completion."""
+    """Lists and runs jobs, which are services whose tasks run to completion."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -40,11 +40,11 @@ class Jobs:
         self._tasks = Tasks(connection)
 
     async def get(self, reference: str) -> Job:
-        """Returns a job by its name, ID or ID prefix.
+        """Returns a job with its recent runs, given its name, its ID or a prefix of its ID.
 
         Raises:
             NotFound: there is no such service.
-            InvalidArgument: it is not a job.
+            InvalidArgument: the service is not a job.
         """
         service = await self._services.get(reference)
         if not is_job(service):
@@ -62,11 +62,13 @@ class Jobs:
         return [_job(service, tasks.get(service.id, [])) for service in services]
 
     async def run(self, reference: str) -> Service:
-        """Starts a run, whose number is the ``spec_version`` of the result. `follow` waits for it.
+        """Starts a new run of a job, and returns the updated service without waiting.
+
+        The run's number is the ``spec_version`` of the result. Pass the result to `follow` to wait for the run.
 
         Raises:
-            FailedPrecondition: it is not a job, has no replicas, or has a run in progress.
-            OutOfDate: it has changed meanwhile. That also keeps a retry from starting a second run.
+            FailedPrecondition: the service is not a job, has no replicas, or has a run in progress.
+            OutOfDate: the job changed during the call. This check also keeps a retry from starting a second run.
         """
         service = await self._services.get(reference)
         request = UpdateRequest(
@@ -76,7 +78,7 @@ class Jobs:
             return (await self._connection.control.Update(request)).object.service
 
     async def follow(self, service: Service) -> AsyncGenerator[tuple[JobRun, Job]]:
-        """Yields the state of the run that `run` has started, until it has ended.
+        """Polls the run that `run` has started, and yields the run and its job until the run has ended.
 
         Raises:
             NotFound: the job was removed, or the run is no longer in its history.

@@ -24,17 +24,18 @@ async def build_locally(
 
     Args:
         build: what to build.
-        host: as in `connect`. The builder's socket is next to the manager's.
-        on_event: receives the progress.
+        host: the node's address, as in `connect`. The builder's socket is next to the manager's.
+        on_event: called with each progress event.
 
     Returns:
-        The result, or None if `host` is remote, no builder listens, or the build pushes. Only `Images.build` can
-        push, because the audit log must see it.
+        The result, or None if the caller must use `Images.build` instead: `host` is remote, no builder is listening,
+            the build pushes its image, or it exports a cache and this node has a manager. Only `Images.build` can push,
+            because the audit log must record the push.
 
     Raises:
-        OrchError: as in `Images.build`.
+        OrchError: the build failed, with one of the errors of `Images.build`.
     """
-    # A node without a manager cannot write a cache, but that must not fail its build.
+    # Exporting a cache needs a manager. On a node without one, build anyway instead of failing.
     if build.push or (build.cache_to and _has_manager(host)):
         return None
     with local_transport(host) as transport:
@@ -50,7 +51,10 @@ async def build_locally(
 
 
 def _has_manager(host: str | Context) -> bool:
-    """Returns whether a manager listens on a local socket. One that was killed leaves the socket behind."""
+    """Returns whether `host` is a local socket on which a manager is listening.
+
+    It connects to check, because a manager that was killed leaves its socket file behind.
+    """
     target = find_target(host)
     if not isinstance(target, str):
         return False

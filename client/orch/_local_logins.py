@@ -25,7 +25,11 @@ async def local_logins(services: Iterable[ServiceSpec]) -> list[RegistryLogin]:
 
 
 def local_login(registry: str) -> RegistryLogin | None:
-    """Returns what ``docker login`` has stored on this machine for a registry. Raises as `local_logins` does."""
+    """Returns the login that ``docker login`` has stored on this machine for a registry, or None.
+
+    Raises:
+        InvalidArgument: Docker's configuration file or a credential helper is unusable.
+    """
     try:
         found = docker_credentials.find(registry)
     except docker_credentials.DockerConfigError as error:

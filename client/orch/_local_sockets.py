@@ -1,4 +1,4 @@
-"""Long-lived connections for a proxy that runs on a node and acts for its own users."""
+"""Long-lived connections to a node's sockets, for a local proxy such as the gateway that acts for many users."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from orch_rpc.channels import is_listening, unix_channel
 
 
 class LocalSockets:
-    """The sockets of this node's daemon and manager, shared by the clients of many users.
+    """Shared connections to this node's daemon and manager, from which a proxy creates a client for each user.
 
-    Unlike `connect`, it stays usable while the manager is absent, and it does not probe the manager during calls.
+    Unlike a client from `connect`, it stays usable while the manager is not running, and it does not probe the manager
+    during calls.
 
     Args:
-        run_dir: the directory of the sockets.
+        run_dir: the directory that contains the sockets.
     """
 
     def __init__(self, run_dir: Path) -> None:
@@ -45,17 +46,19 @@ class LocalSockets:
         via_manager: bool = True,
         on_write: Callable[[], None] = lambda: None,
     ) -> Client:
-        """Returns a client. It is cheap to create, and needs no closing.
+        """Returns a `Client` that uses the shared connections. It is cheap to create, and need not be closed.
 
         Args:
-            principal: the user to act as. None means this process, which is an admin.
-            via_manager: if False, the daemon answers. It serves only the calls that concern this node.
-            on_write: called after each successful write, which makes it unsafe to repeat a sequence of calls.
+            principal: the user to act as. None means this process, which is an administrator.
+            via_manager: whether calls go to the manager. If False, they go to the daemon, which serves only the calls
+                that concern this node.
+            on_write: called after each successful write, so that the caller knows when a sequence of calls is no longer
+                safe to retry.
         """
         channel = WriteReportingChannel(self._manager if via_manager else self._daemon, on_write)
         team = stated_name(principal.team) if principal else ""
         return Client(Connection(channel, acting_as(principal), team=team))
 
     def daemon(self, principal: Principal | None = None) -> Daemon:
-        """Returns the node's daemon. `principal` is as in `client`."""
+        """Returns a `Daemon` client for this node that acts as `principal`, or as this process if that is None."""
         return Daemon(Connection(WriteReportingChannel(self._daemon, lambda: None), acting_as(principal)))

@@ -1,4 +1,4 @@
-"""The handle for networks."""
+"""The `client.networks` handle, which manages the cluster's networks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 
 
 class Networks(Objects[Network]):
-    """The networks of the cluster. The predefined ``bridge``, ``host`` and ``none`` are not among them."""
+    """Manages the cluster's networks. The predefined networks ``bridge``, ``host`` and ``none`` are not included."""
 
     _type = Network
 
@@ -37,7 +37,7 @@ class Networks(Objects[Network]):
         return await super().get(reference)
 
     async def create(self, spec: NetworkSpec) -> WriteResult[Network]:
-        """Creates a network. The spec needs only a name; the default is an overlay with the next free subnet.
+        """Creates a network. The spec needs only a name, which gives an overlay network with the next free subnet.
 
         Raises:
             AlreadyExists: the name is taken.
@@ -46,32 +46,34 @@ class Networks(Objects[Network]):
         return await self._create(CreateRequest(spec=Spec(network=spec)), spec.annotations.name)
 
     async def set_labels(self, network: Network, labels: Mapping[str, str]) -> WriteResult[Network]:
-        """Replaces the labels of a network. Nothing else about it can change."""
+        """Replaces the labels of a network. They are the only part of a network that can be changed."""
         request = UpdateRequest(id=network.id, spec=Spec(network=network.spec))
         request.spec.network.annotations.labels.clear()
         request.spec.network.annotations.labels.update(labels)
         return await self._update(request, network.spec.annotations.name)
 
     async def remove(self, reference: str) -> None:
-        """Removes a network.
+        """Removes a network, given its name or ID.
 
         Raises:
-            FailedPrecondition: it is in use.
-            InvalidArgument: it is predefined.
+            FailedPrecondition: the network is in use.
+            InvalidArgument: the network is predefined.
         """
         _refuse_predefined("remove", reference)
         await self._remove(reference)
 
     async def unused(self, *, only: PruneFilter | None = None, keep: str = "") -> builtins.list[Network]:
-        """Returns the networks that no service or rollback needs and that are not shared.
+        """Returns the networks that no service uses, that no rollback would need, and that are not shared with a team.
 
-        `only` selects among them, and `keep` names one to leave out.
+        The ingress network is never included. `only` is a filter that further restricts the result, and `keep` is the
+        name or ID of a network to leave out.
         """
         networks = await self.list()
         services = await Services(self._connection).list()
         specs = [each.spec for each in services if not each.pending_delete]
         specs += restorable_specs(services, await Objects(self._connection, Stack).list())
-        used = {keep, *(item.target for spec in specs for item in spec.task.networks)}  # a stack's history has names
+        # This set mixes IDs and names, because the specs in a stack's history refer to networks by name.
+        used = {keep, *(item.target for spec in specs for item in spec.task.networks)}
         used.update(name for summary in await Teams(self._connection).list() for name in summary.team.networks)
         conditions = only or PruneFilter()
 
@@ -88,7 +90,11 @@ class Networks(Objects[Network]):
     async def prune(
         self, *, only: PruneFilter | None = None, keep: str = "", on_removed: Callable[[str], object] = lambda _: None
     ) -> builtins.list[str]:
-        """Removes the `unused` networks that have no tasks, and returns their names. `on_removed` gets each at once."""
+        """Removes the networks that `unused` returns, and returns their names.
+
+        A network that still has tasks is skipped. `on_removed` is called with each name as soon as that network is
+        removed.
+        """
         removed = []
         for network in await repeating(self._connection, partial(self.unused, only=only, keep=keep)):
             with suppress(FailedPrecondition):

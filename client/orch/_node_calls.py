@@ -1,4 +1,4 @@
-"""Short calls to the agents of nodes, which a manager relays."""
+"""Sends short request-response calls to the agents on nodes, through a manager that relays them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_proto.node_pb2 import NodeCall
 from orch_rpc.errors import NotFound, Unavailable, from_call_error, rpc_errors
 
 T = TypeVar("T")
-#: Allows for an election, and for the nodes to attach to the new leader.
+#: Extra time for a call's timeout, which allows for an election and for the nodes to reconnect to the new leader.
 _SPARE_S: Final = (defaults.LEADER_WAIT_MS + defaults.AGENT_ATTACH_WAIT_MS) / 1000 + 5
 
 
@@ -44,13 +44,14 @@ async def ask_nodes(
     """Calls one node or all ready nodes, and returns their responses, including those that are errors.
 
     Args:
-        connection: reaches the manager.
+        connection: the connection to the manager that relays the call.
         call: the request.
-        action: completes the message "cannot ...".
+        action: what the call does, for error messages of the form "cannot ACTION".
         node: the name or ID of one node, or an empty string for all.
-        among: the IDs of the only nodes whose answers are needed. If they are many, all nodes are asked.
-        timeout_s: replaces the default, which is longer than the manager's limit for the call. The call is then
-            not repeated after a change of leader.
+        among: the IDs of the only nodes whose responses are needed. If there are too many IDs for one request, all
+            nodes are called.
+        timeout_s: replaces the default timeout, which is longer than the manager's own timeout for the call. If it is
+            set, the call is not retried after a change of leader.
     """
     if among is not None and not among:
         return []
@@ -68,7 +69,9 @@ async def ask_nodes(
 
 
 async def call_nodes(connection: Connection, call: NodeCall, action: str, node: str = "") -> list[NodeResponse]:
-    """Works like `ask_nodes`, but returns only the successful responses. Failures become notices.
+    """Calls one node or all ready nodes, and returns only the successful responses.
+
+    If any node succeeds, the failures of other nodes are reported as notices, except for `NotFound`.
 
     Raises:
         OrchError: the call failed on every node.
@@ -76,7 +79,7 @@ async def call_nodes(connection: Connection, call: NodeCall, action: str, node: 
     """
     responses = await ask_nodes(connection, call, action, node)
     succeeded = [item for item in responses if not item.result.HasField("error")]
-    # "Not found" is the answer only if no node has failed to look.
+    # Sort "not found" last: it is the right error only if every node was able to look.
     for item in sorted(responses, key=lambda item: item.result.error.code == NotFound.code.name):
         if item.result.HasField("error"):
             error = from_call_error(item.result.error.code, item.result.error.message)

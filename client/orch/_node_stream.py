@@ -20,10 +20,10 @@ _Start = ExecRequest | SendToNodeRequest | TransferVolumeRequest
 
 
 class NodeStream:
-    """A call to a node with input and output. Enter it with ``async with``; leaving the block cancels the call.
+    """A bidirectional streaming call to a node, which a manager relays.
 
-    The call starts with the first read. Iterating over it yields the node's messages. The last one has the field
-    ``result``.
+    Use it in an ``async with`` block; leaving the block cancels the call. The call starts with the first read.
+    Iterating over the stream yields the node's messages, of which the last has the field ``result``.
     """
 
     def __init__(self, method: Callable[..., Any], start: _Start, action: str) -> None:
@@ -33,7 +33,8 @@ class NodeStream:
         self._feeders: list[asyncio.Task[None]] = []
         self._accepted = asyncio.Event()
         self._has_ended = False
-        #: The scope of the current read. It expires only to interrupt the read with `_interruption`.
+        #: The timeout scope of the read in progress. It has no deadline, and is only made to expire in order to
+        #: interrupt the read with `_interruption`.
         self._reading: asyncio.Timeout | None = None
         self._interruption: Exception | None = None
 
@@ -59,7 +60,9 @@ class NodeStream:
             while not self._has_ended:
                 yield request
                 request = type(request)(input=await self._inputs.get())
-        finally:  # gRPC drops the iterator when a write fails, which is the only sign of the end while nobody reads
+        # gRPC drops this iterator when a write fails. While nobody is reading, that is the only sign that the call has
+        # ended.
+        finally:
             self._end_input()
 
     def _end_input(self) -> None:
@@ -70,7 +73,7 @@ class NodeStream:
             feeder.cancel()
         while not self._inputs.empty():  # releases waiting senders
             self._inputs.get_nowait()
-        self.send_now(RelayInput())  # gRPC leaves the request iterator of a finished call waiting
+        self.send_now(RelayInput())  # Wake the request iterator, which gRPC leaves waiting after the call has finished.
 
     def _interrupt(self, error: Exception) -> None:
         if self._interruption is None:
@@ -79,7 +82,9 @@ class NodeStream:
                 self._reading.reschedule(0)
 
     async def send(self, message: RelayInput) -> None:
-        """Sends input, and waits if the node is slow. Data is limited to 256 KiB per message.
+        """Sends one input message to the node, and waits if the node is not keeping up.
+
+        A message may carry at most 256 KiB of data.
 
         Raises:
             Cancelled: the call has ended.
@@ -89,19 +94,19 @@ class NodeStream:
         await self._inputs.put(message)
 
     async def write(self, data: bytes) -> None:
-        """Sends data of any size, like `send`."""
+        """Sends data of any size to the node, split into messages. It waits and raises errors as `send` does."""
         for offset in range(0, len(data), _FRAME_BYTES):
             await self.send(RelayInput(data=data[offset : offset + _FRAME_BYTES]))
 
     def send_now(self, message: RelayInput) -> None:
-        """Sends input without waiting, for signal handlers. Drops it if the node is not reading."""
+        """Queues an input message without waiting, for use in signal handlers. If the queue is full, it is dropped."""
         if not self._inputs.full():
             self._inputs.put_nowait(message)
 
     def feed(self, sender: Coroutine[Any, Any, None]) -> None:
-        """Runs a coroutine that sends input, for as long as the call lasts.
+        """Runs a coroutine that sends input in a background task, which is cancelled when the call ends.
 
-        If it fails, the call is cancelled and `receive` raises its exception.
+        If the coroutine fails, the call is cancelled and `receive` raises the coroutine's exception.
         """
 
         async def run() -> None:
@@ -115,14 +120,22 @@ class NodeStream:
             return
         feeder = asyncio.create_task(run())
         self._feeders.append(feeder)
-        feeder.add_done_callback(lambda _: sender.close())  # it may be cancelled before its first step
+        # Close the coroutine even if its task is cancelled before it has started.
+        feeder.add_done_callback(lambda _: sender.close())
 
     async def accepted(self) -> None:
-        """Waits for the first response. If a write races with a refusal, gRPC reports an internal error instead."""
+        """Waits until the node's first response has been received, which shows that the call was accepted.
+
+        Call this before writing. If a write races with a refusal of the call, gRPC reports an internal error instead of
+        the refusal.
+        """
         await self._accepted.wait()
 
     def upload(self, chunks: bytes | AsyncIterable[bytes]) -> None:
-        """Sends data and then the end of data, once the node has accepted the call. Failures are as in `feed`."""
+        """Uploads data in the background once the node has accepted the call, and then signals the end of the data.
+
+        If the upload fails, the call is cancelled and `receive` raises the exception.
+        """
 
         async def send_all() -> None:
             await self.accepted()
@@ -136,7 +149,7 @@ class NodeStream:
         self.feed(send_all())
 
     async def receive(self) -> RelayOutput:
-        """Returns the node's next message. Cancelling it cancels the call.
+        """Returns the node's next message. Cancelling this method cancels the whole call.
 
         Raises:
             OrchError: the call failed in transit or on the node.
@@ -180,11 +193,17 @@ class NodeStream:
 
 
 def task_stream(connection: Connection, start: ExecStart, action: str) -> NodeStream:
-    """Returns a stream to the node of a running task. `action` completes the message "cannot ..."."""
+    """Returns a `NodeStream` for a call that concerns one task, such as an exec, to the node that runs the task.
+
+    `action` says what the call does, for error messages of the form "cannot ACTION".
+    """
     return NodeStream(connection.control.Exec, ExecRequest(start=start), action)
 
 
 def node_stream(connection: Connection, call: RelayCall, action: str, node: str = "") -> NodeStream:
-    """Returns a stream to a node, or to the manager's own if `node` is empty. `action` is as in `task_stream`."""
+    """Returns a `NodeStream` for a call to a node, or to the connected manager's node if `node` is empty.
+
+    `action` says what the call does, for error messages of the form "cannot ACTION".
+    """
     start = SendToNodeRequest(start=SendToNodeStart(node=node, call=call))
     return NodeStream(partial(connection.control.SendToNode, timeout=_NODE_CALL_TIMEOUT_S), start, action)

@@ -1,4 +1,4 @@
-"""The handle for nodes."""
+"""The `client.nodes` handle, which manages the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -33,12 +33,14 @@ from orch_support.clock import now_unix_ms
 
 
 class Nodes(Objects[Node]):
-    """The nodes of the cluster."""
+    """Lists, updates, drains, promotes, demotes and removes the cluster's nodes."""
 
     _type = Node
 
     async def get(self, reference: str) -> Node:
-        """Returns the node with a name, an ID or a unique prefix of an ID. ``self`` is the manager that answers.
+        """Returns a node, given its name, its ID or a unique prefix of its ID.
+
+        The reference ``self`` means the node of the connected manager.
 
         Raises:
             NotFound: there is no such node.
@@ -50,7 +52,7 @@ class Nodes(Objects[Node]):
         return (await ClusterHandle(self._connection).info()).node_id if reference == "self" else reference
 
     async def by_id(self, ids: Iterable[str] | None = None) -> dict[str, Node]:
-        """Returns the nodes with the given IDs, or all nodes, by their IDs."""
+        """Returns a dict from node ID to node, for the given IDs or by default for all nodes."""
         if ids is None:
             return {node.id: node for node in await self.list()}
         wanted = set(ids) - {""}  # A task that has no node yet has an empty node ID.
@@ -74,19 +76,20 @@ class Nodes(Objects[Node]):
         only_cpu: bool = False,
         wait_ms: int = 0,
     ) -> Usage:
-        """Returns the CPU, memory and disk that nodes have used recently, also for tasks that have finished.
+        """Returns the recent history of the nodes' CPU, memory and disk usage, including that of finished tasks.
 
         Args:
-            span_ms: how far to look back, at most a day. Steps are multiples of 10 s, and beyond an hour of 5 min.
-            steps: the most steps to return. 0 returns only the latest readings.
-            by: adds a curve for each service on each node, or for each task.
+            span_ms: how far to look back, at most a day. The length of a step is a multiple of 10 seconds, or of 5
+                minutes if the span exceeds an hour.
+            steps: the maximum number of steps in each time series. 0 returns only the latest readings.
+            by: with ``service``, also return a curve for each service on each node; with ``task``, for each task.
             node: the name or ID of one node. By default, all ready nodes are asked.
-            among: the IDs of the nodes to ask, if not all of them are needed.
-            stack_id: only the curves of this stack.
-            service_id: only the curves of this service.
-            slots: only the curves of the tasks in these slots.
+            among: the IDs of the nodes to ask, if not all nodes are needed.
+            stack_id: return only the curves of this stack.
+            service_id: return only the curves of this service.
+            slots: return only the curves of the tasks in these slots.
             only_cpu: leave out the peaks, memory and disk of each step.
-            wait_ms: how long to wait for a slow node, if less than for other calls.
+            wait_ms: a shorter timeout for slow nodes than other calls have, or 0 for the usual timeout.
         """
         call = UsageCall(steps=steps, stack_id=stack_id, service_id=service_id, slots=slots, only_cpu=only_cpu)
         details = {"service": call.DETAIL_SERVICES, "task": call.DETAIL_TASKS}
@@ -95,23 +98,32 @@ class Nodes(Objects[Node]):
         return await read_usage(self._connection, call, span_ms, await self._resolve_self(node), among)
 
     async def update(self, node: Node, spec: specs.NodeSpec, *, force: bool = False) -> WriteResult[Node]:
-        """Replaces a node's name, labels, role, availability and policy. `force` is as in `drain`.
+        """Replaces a node's spec: its name, labels, role, availability and policy.
+
+        `force` permits a drain that leaves data in local volumes behind.
 
         Raises:
-            OutOfDate: the node has changed since it was read, if only in its status. `edit` retries instead.
+            OutOfDate: the node has changed since it was read, even if only its status has. Use `edit` to retry
+                automatically.
         """
         request = UpdateRequest(id=node.id, version_index=node.meta.version_index, spec=Spec(node=spec), force=force)
         return await self._update(request, node.description.hostname or node.id)
 
     async def plan(self, node: Node, spec: specs.NodeSpec, *, force: bool = False) -> PlanStackResponse:
-        """Returns the warnings of `update`, which tasks would leave the node, and where new ones would run."""
+        """Previews `update` without changing anything.
+
+        The result has the warnings, the tasks that would leave the node, and the nodes on which new tasks would run.
+        """
         request = UpdateRequest(id=node.id, spec=Spec(node=spec), force=force)
         return await self._plan(request, node.description.hostname or node.id)
 
     async def edit(
         self, reference: str, edit: Callable[[specs.NodeSpec], None], *, force: bool = False
     ) -> WriteResult[Node]:
-        """Changes a node with a function that edits its spec in place. It runs again after a concurrent change."""
+        """Reads a node's spec, calls `edit` to modify it in place, and stores the result.
+
+        If the node changes in between, `edit` is called again with the new spec. `force` is the same as for `update`.
+        """
 
         async def attempt() -> WriteResult[Node]:
             node = await self.get(reference)
@@ -121,7 +133,9 @@ class Nodes(Objects[Node]):
         return await repeat_if_out_of_date(attempt)
 
     async def drain(self, reference: str, *, force: bool = False) -> WriteResult[Node]:
-        """Starts moving all tasks off a node, and keeps new ones away. `wait_drained` waits for the result.
+        """Starts draining a node: its tasks move to other nodes, and it gets no new tasks.
+
+        Use `wait_drained` to wait until the drain is complete.
 
         Raises:
             FailedPrecondition: data in local volumes would be left behind, and `force` is not set.
@@ -132,16 +146,20 @@ class Nodes(Objects[Node]):
     async def move_volumes(
         self, reference: str, *, force: bool = False, avoid: Sequence[str] = (), on_progress: OnProgress = None
     ) -> builtins.list[TransferredVolume]:
-        """Moves a node's volumes to the least busy nodes that are eligible for their tasks, so that it can be drained.
+        """Moves a node's volumes to other nodes so that it can be drained, and returns the moved volumes.
+
+        Each volume goes to the least busy node on which the tasks that mount it may run. The volumes of global services
+        stay.
 
         Args:
-            reference: the node. The copies of global services stay there.
-            force: skip the volumes that cannot move, with a notice for each.
-            avoid: nodes that must not get a volume, such as those that are drained next.
-            on_progress: receives the progress.
+            reference: the name or ID of the node.
+            force: skip the volumes that cannot be moved, with a notice for each.
+            avoid: nodes that must not receive a volume, such as those that will be drained next.
+            on_progress: called with each progress report.
 
         Raises:
-            OrchError: as in `Volumes.move`. The volumes that have moved by then stay on their new nodes.
+            OrchError: a move failed, with one of the errors of `Volumes.move`. The volumes that have already moved stay
+                on their new nodes.
         """
         start = VolumeTransfer(
             kind=VolumeTransfer.KIND_EVACUATE, source=await self._resolve_self(reference), force=force
@@ -150,13 +168,13 @@ class Nodes(Objects[Node]):
         return await results(self._connection, start, f"move the volumes of {reference}", on_progress)
 
     async def follow_drain(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
-        """Yields the progress of the services that leave drained nodes. The last value has the `Outcome`.
+        """Yields the progress of the services that are leaving drained nodes. The last value has the `Outcome`.
 
-        A drain has converged when the processes on the nodes have exited, and their replacements run elsewhere.
+        A drain has converged when the tasks on the nodes have exited, and their replacements are running elsewhere.
 
         Args:
-            *nodes: names, IDs, or nodes, such as the `WriteResult.value` of `drain`.
-            timeout_s: the time limit in seconds.
+            *nodes: names, IDs or `Node` objects, such as the `WriteResult.value` of `drain`.
+            timeout_s: the timeout in seconds.
 
         Raises:
             FailedPrecondition: a node is not being drained.
@@ -183,7 +201,9 @@ class Nodes(Objects[Node]):
                 yield progress
 
     async def wait_drained(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> Progress:
-        """Returns the last value of `follow_drain`, which has the same arguments and errors.
+        """Waits until the drain of the given nodes is complete, and returns the final progress.
+
+        The arguments and the other errors are those of `follow_drain`.
 
         Raises:
             NotConvergedError: the outcome is not `Outcome.CONVERGED`.
@@ -196,11 +216,11 @@ class Nodes(Objects[Node]):
         return await self.edit(reference, lambda spec: spec.MergeFrom(change))
 
     async def promote(self, reference: str) -> WriteResult[Node] | None:
-        """Starts making a node a manager. Returns None if it is one already."""
+        """Starts promoting a node to a manager. Returns None if the node is already a manager."""
         return await self._set_role(reference, specs.NODE_ROLE_MANAGER)
 
     async def demote(self, reference: str) -> WriteResult[Node] | None:
-        """Starts making a node a worker. Returns None if it is one already.
+        """Starts demoting a manager to a worker. Returns None if the node is already a worker.
 
         Raises:
             FailedPrecondition: the cluster needs this manager.
@@ -222,8 +242,12 @@ class Nodes(Objects[Node]):
     ) -> tuple[str, ...]:
         """Removes a node from the cluster, and returns the manager's warnings.
 
-        With `rejoin`, the next host that joins under the node's name gets its labels, its policy and its volumes.
-        The join token for workers is then replaced. With `if_down`, even `force` removes no node that is up.
+        Args:
+            reference: the node's name or ID.
+            force: remove the node even if it is up, is a manager or has data that is needed.
+            rejoin: give the node's labels, policy and volumes to the next host that joins under its name. This also
+                replaces the join token for workers.
+            if_down: refuse to remove a node that is up, even with `force`.
 
         Raises:
             FailedPrecondition: the node is not down, is a manager or has data that is needed, and `force` is not set.
@@ -232,14 +256,19 @@ class Nodes(Objects[Node]):
         return tuple(response.warnings)
 
     async def plan_removal(self, reference: str, *, force: bool = False, if_down: bool = False) -> NodeRemovalPlan:
-        """Returns the data that `remove` would lose and its other warnings, and raises its errors."""
+        """Previews `remove` without changing anything, and returns the data that would be lost and other warnings.
+
+        It raises the same errors as `remove`.
+        """
         reference = await self._resolve_self(reference)
         request = RemoveRequest(kind=self._kind, reference=reference, force=force, if_down=if_down)
         with rpc_errors(f"plan the removal of the node {reference}"):
             return await self._connection.control.PlanNodeRemoval(request)
 
     async def examine_network(self) -> Examination:
-        """Runs local checks on all reachable nodes, and probes the paths between them. This takes a few seconds.
+        """Diagnoses the cluster's network: runs local checks on all reachable nodes, and probes the paths between them.
+
+        This takes a few seconds.
 
         Raises:
             Unavailable: no node responds.

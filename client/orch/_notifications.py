@@ -1,4 +1,4 @@
-"""The handle for the receivers of notifications."""
+"""The `client.notifications` handle, which manages the receivers of notifications."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ _SENDING_TIMEOUT_S: Final = CALL_TIMEOUT_S + NOTIFY_SEND_TIMEOUT_MS / 1000
 
 
 class Notifications:
-    """Where the leader sends a message when a problem appears and when it clears. Only administrators may use it."""
+    """Manages receivers: the webhooks and other services that the leader notifies when a problem appears or clears.
+
+    Only administrators may use this handle.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -31,18 +34,20 @@ class Notifications:
         stacks: Sequence[str] = (),
         severity: Severity = Severity.WARNING,
     ) -> Receiver:
-        """Adds a receiver, or returns the one that has this URL. No call returns the URL.
+        """Adds a notification receiver and returns it. If a receiver already has this URL, that receiver is returned.
+
+        The URL is write-only: no call returns it.
 
         Args:
-            url: a webhook's http or https URL, or one of Apprise, such as ``ntfys://HOST/TOPIC``.
-            name: by default the kind of receiver, such as ``webhook`` or ``webhook-2``.
-            heartbeat: request the URL every minute while the cluster has a working leader, and send no messages.
+            url: a webhook's http or https URL, or an Apprise URL such as ``ntfys://HOST/TOPIC``.
+            name: the receiver's name. The default is its kind, such as ``webhook`` or ``webhook-2``.
+            heartbeat: instead of sending messages, request the URL every minute while the cluster has a working leader.
             stacks: send only the problems of these stacks, which need not exist yet.
-            severity: send only the problems that are at least this bad.
+            severity: send only the problems that have at least this severity.
 
         Raises:
-            InvalidArgument: the URL, the name or a limit is not valid.
-            AlreadyExists: the name is taken, or the URL has another name or other limits.
+            InvalidArgument: the URL, the name, `stacks` or `severity` is not valid.
+            AlreadyExists: the name is taken, or a receiver with this URL has another name, stacks or severity.
         """
         request = AddReceiverRequest(
             url=url,
@@ -69,7 +74,9 @@ class Notifications:
             return (await self._connection.control.RemoveReceiver(ReceiverRequest(name=name))).receivers[0]
 
     async def test(self, name: str = "") -> builtins.list[Receiver]:
-        """Sends a test message to one receiver, or to all. Returns them, with any failure in `last_delivery.error`.
+        """Sends a test message to the named receiver, or by default to all receivers, and returns those receivers.
+
+        A failed delivery raises no error, but is reported in the receiver's `last_delivery.error`.
 
         Raises:
             NotFound: there is no such receiver.

@@ -1,4 +1,4 @@
-"""What the handles of all stored objects have in common: reading, paging, writing and removing."""
+"""The base class of the handles for stored objects, which implements reading, pagination, writing and removal."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ class WriteResult(Generic[T]):
 
 
 class Objects(Generic[T]):
-    """The stored objects of one kind. Reads are linearizable, unless the client allows stale reads."""
+    """The base class of the handles for one kind of stored object, such as services or nodes.
+
+    Reads are linearizable, unless the client allows stale reads.
+    """
 
     _type: type[T]
 
@@ -53,10 +56,10 @@ class Objects(Generic[T]):
         self._kind = ObjectKind.Value(f"OBJECT_KIND_{self._noun.upper()}")
 
     async def get(self, reference: str) -> T:
-        """Returns the object with a name, an ID or a unique prefix of an ID.
+        """Returns an object, given its name, its ID or a unique prefix of its ID.
 
         Raises:
-            NotFound: the user can see no such object.
+            NotFound: there is no such object, or the user may not see it.
             InvalidArgument: several objects match.
         """
         request = GetRequest(kind=self._kind, reference=reference)
@@ -64,13 +67,14 @@ class Objects(Generic[T]):
             return self._unwrap((await self._connection.control.Get(request)).object)
 
     async def list(self, *filters: Filter, brief: bool = False, **where: str | Iterable[str]) -> builtins.list[T]:
-        """Returns the objects that match all conditions, however many pages they take.
+        """Returns all objects that match every condition, fetching as many pages as necessary.
 
         Args:
-            *filters: conditions as messages.
+            *filters: conditions as `Filter` messages.
             brief: omit the data of configs, and the environment, command and labels of tasks.
-            **where: conditions as keywords, such as ``stack="shop"`` or ``label=["tier=web", "tier=db"]``. One of
-                the values must match. The keys are those of `Filter`, with ``_`` in place of ``-``.
+            **where: conditions as keywords, such as ``stack="shop"`` or ``label=["tier=web", "tier=db"]``. If a
+                condition has several values, one of them must match. The keys are those of `Filter`, with ``_`` in
+                place of ``-``.
 
         Raises:
             InvalidArgument: a key does not apply to this kind of object.
@@ -81,23 +85,23 @@ class Objects(Generic[T]):
     async def refresh(
         self, known: Mapping[str, T], revision: str, **where: str | Iterable[str]
     ) -> tuple[Mapping[str, T], str]:
-        """Brings a copy of objects up to date. Only those that have changed are transferred.
+        """Returns an up-to-date version of a cached set of objects, transferring only the objects that have changed.
 
         Args:
-            known: the objects that the last call returned; empty at first. They are not modified.
-            revision: the revision that the last call returned; empty at first.
-            **where: as in `list`. Use the same conditions in each call, with IDs rather than names.
+            known: the objects that the previous call returned, or an empty mapping at first. It is not modified.
+            revision: the revision that the previous call returned, or an empty string at first.
+            **where: conditions, as in `list`. Use the same conditions in each call, with IDs rather than names.
 
         Returns:
-            The objects by ID, oldest first, and the revision of the cluster. Unchanged objects are those of `known`.
-            If the revision is the same, no object of any kind has changed.
+            The objects by ID, oldest first, and the revision of the cluster's state. Unchanged objects are the same
+                instances as in `known`. If the revision is the same as before, no object of any kind has changed.
         """
         first = None
         items = {}
         async for page in self._pages(ListRequest(changed_since=revision, filters=as_filters(**where))):
             first = first or page
             for wrapper in page.objects:
-                # A copy, because a part of a message keeps the whole page in memory.
+                # Copy the object, because a reference to a part of a message keeps the whole page in memory.
                 item = cast("T", self._type.FromString(self._unwrap(wrapper).SerializeToString()))
                 items[item.id] = item
         assert first is not None
@@ -110,7 +114,8 @@ class Objects(Generic[T]):
                 items.pop(key, None)
             return items, first.revision
         current = {key: items[key] for key in first.ids if key in items}
-        if revision and len(current) < len(first.ids):  # an old object has come into the user's scope
+        # An unchanged object has become visible to the user, so fetch everything again.
+        if revision and len(current) < len(first.ids):
             return await self.refresh({}, "", **where)
         return current, first.revision
 
@@ -156,7 +161,10 @@ class Objects(Generic[T]):
 
 
 def require_lists(**arguments: object) -> None:
-    """Raises `InvalidArgument` for a string in place of a list of strings, which type checkers accept."""
+    """Checks that none of the keyword arguments is a string, and raises `InvalidArgument` otherwise.
+
+    Callers use it for arguments that must be lists of strings, because type checkers accept a single string there.
+    """
     for name, value in arguments.items():
         if isinstance(value, str):
             raise InvalidArgument(f"invalid {name}", "expected a list, not a string")
@@ -171,15 +179,18 @@ def as_filters(**where: str | Iterable[str]) -> list[Filter]:
 
 
 def of_services(identifiers: set[str]) -> list[Filter]:
-    """Returns the filters that select some services, or all of them if the request would be too large."""
+    """Returns list filters that select the given services, by name or ID.
+
+    If there are too many services for one request, it returns no filters, which selects everything.
+    """
     return as_filters(service=identifiers) if len(identifiers) <= defaults.FILTER_VALUES else []
 
 
 async def repeat_if_out_of_date(attempt: Callable[[], Awaitable[R]]) -> R:
-    """Runs a read followed by a write, and starts over if the object changes in between.
+    """Runs a read-modify-write function, and retries it if the write fails with `OutOfDate`.
 
     Raises:
-        OutOfDate: it changed during every attempt.
+        OutOfDate: the object was changed concurrently during every attempt.
     """
     for _ in range(_UPDATE_ATTEMPTS - 1):
         with suppress(OutOfDate):

@@ -1,4 +1,4 @@
-"""The handle for registry credentials that the cluster stores."""
+"""The `client.registries` handle, which manages the registry credentials that the cluster stores."""
 
 from __future__ import annotations
 
@@ -12,33 +12,34 @@ from orch_rpc.errors import rpc_errors
 
 
 class Registries:
-    """The credentials with which nodes pull images. A registry is named ``HOST[:PORT]``, and Docker Hub ``docker.io``.
+    """Manages the registry credentials with which nodes pull images.
 
-    Credentials belong to the whole cluster (`login`), or to a stack or service that was deployed with them.
+    A registry is named ``HOST[:PORT]``, and Docker Hub is ``docker.io``. Credentials belong either to the whole
+    cluster, if they were stored with `login`, or to the stack or service that was deployed with them.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def list(self) -> builtins.list[LoginSummary]:
-        """Returns the registry and the owner of each stored login. No call returns the credentials."""
+        """Returns the registry and the owner of each stored login. The credentials themselves cannot be read."""
         with rpc_errors("list the registry logins"):
             return list((await self._connection.control.ListLogins(ListLoginsRequest())).logins)
 
     async def check(self, login: RegistryLogin, *, node: str = "") -> None:
-        """Tries credentials from a node, by default the manager's, and stores nothing.
+        """Tests registry credentials from a node, by default the connected manager's node, without storing them.
 
         Raises:
-            Unauthenticated: the registry rejects them.
+            Unauthenticated: the registry rejects the credentials.
         """
         call = RelayCall(registry_check=RegistryCheckCall(login=login))
         await transfer(self._connection, call, f"log in to {login.registry}", node)
 
     async def login(self, registry: str, username: str, password: str) -> None:
-        """Checks credentials and stores them for the whole cluster, in place of earlier ones.
+        """Tests a registry's credentials and stores them for the whole cluster, replacing any earlier login.
 
         Raises:
-            Unauthenticated: the registry rejects them.
+            Unauthenticated: the registry rejects the credentials.
         """
         login = RegistryLogin(registry=registry, username=username, password=password)
         await self.check(login)
@@ -46,10 +47,13 @@ class Registries:
             await self._connection.control.SetLogin(SetLoginRequest(login=login))
 
     async def logout(self, registry: str, *, stack: str | None = None, service: str | None = None) -> None:
-        """Removes the credentials that `login` stored, or those of either a stack or a service without a stack.
+        """Removes the stored credentials for a registry.
+
+        By default, it removes the cluster-wide credentials that `login` stored. Pass either `stack` or `service` to
+        remove the credentials of a stack, or of a service that is not part of a stack.
 
         Raises:
-            NotFound: there are none.
+            NotFound: no such credentials are stored.
         """
         request = RemoveLoginRequest(registry=registry)
         if stack is not None:

@@ -1,4 +1,4 @@
-"""The handle for routes and their certificates."""
+"""The `client.routes` handle, for HTTPS routes, their certificates and their traffic."""
 
 from __future__ import annotations
 
@@ -42,36 +42,46 @@ from orch_support.clock import now_unix_ms
 
 @dataclass(frozen=True, slots=True)
 class RouteReport:
-    """The result of `Routes.wait`. The routes answer if `waits_for` is empty and no problem is critical."""
+    """The state of a set of routes, as `Routes.wait` reports it.
+
+    The routes are being served if `waits_for` is empty and no problem is critical.
+    """
 
     #: The routes, ordered by host and path.
     routes: Sequence[ServiceRoute] = ()
-    #: What is wrong with their certificates and with the ingress nodes, as in `ClusterHandle.status`.
+    #: The problems with the routes' certificates and with the ingress nodes, as in `ClusterHandle.status`.
     problems: Sequence[ClusterProblem] = ()
-    #: The nodes that serve them.
+    #: The ingress nodes that serve the routes.
     nodes: Sequence[Node] = ()
-    #: What has not happened yet, such as "the certificate for shop.example.com".
+    #: What is still pending, such as "the certificate for shop.example.com", or an empty string.
     waits_for: str = ""
 
 
 @dataclass
 class _Known:
-    """What a wait need not ask for again."""
+    """The results that `Routes.wait` caches between polls, so that it need not request them again."""
 
     nodes: Mapping[str, Node] = field(default_factory=dict)
     revision: str = ""
-    #: The IDs of the nodes that have confirmed the routes with a digest.
+    #: The IDs of the nodes that have confirmed that they serve the routes, by the digest of those routes.
     served: dict[object, set[str]] = field(default_factory=dict)
 
 
 class Routes:
-    """The hosts and paths under which services answer HTTPS requests. They are changed with their services."""
+    """Inspects routes, and configures how their certificates are issued.
+
+    A route is a host and path under which a service answers HTTPS requests. To add or change a route, update its
+    service.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def list(self, *filters: Filter, **where: str | Iterable[str]) -> builtins.list[ServiceRoute]:
-        """Returns the routes of the services that match, as in `Services.list`, ordered by host and path."""
+        """Returns the routes of services, ordered by host and path.
+
+        The arguments select the services, as in `Services.list`.
+        """
         return service_routes(await Services(self._connection).list(*filters, brief=False, **where))
 
     async def wait(
@@ -81,13 +91,15 @@ class Routes:
         on_progress: Callable[[RouteReport, float], None] = lambda _report, _waited_s: None,
         **where: str | Iterable[str],
     ) -> RouteReport:
-        """Waits until each host has a certificate or a failed order, and every working ingress node serves the routes.
+        """Waits until the routes are ready to serve requests, and returns a report of their state.
 
-        It does not wait for tasks, so call `Stacks.wait_converged` first.
+        The wait ends when every host has a certificate or its certificate order has failed, and every working ingress
+        node serves the routes. It does not wait for tasks, so call `Stacks.wait_converged` first.
 
         Args:
-            timeout_s: the time limit in seconds. After it, the result has `RouteReport.waits_for`.
-            on_progress: is called with each unfinished report, and the seconds since the wait began.
+            timeout_s: the timeout in seconds. A timeout raises no error, but `RouteReport.waits_for` in the result says
+                what is still pending.
+            on_progress: called with each intermediate report, and the seconds since the wait began.
             **where: selects the services, as in `list`.
         """
         started_s = time.monotonic()
@@ -126,15 +138,17 @@ class Routes:
         unconfirmed = {node.id for node in nodes} - served
         answers = await ask_nodes(self._connection, call, "check the routes", among=unconfirmed)
         served.update(each.node_id for each in answers if each.result.routes_served)
-        # A node that does not answer catches up, or is declared down.
+        # Keep waiting for a node that does not answer: it will either catch up or be marked as down.
         behind = [snapshot.node_name(node.id) for node in nodes if node.id not in served]
         return RouteReport(routes, problems, nodes, f"the proxy on {_some(behind)}" if behind else "")
 
     async def local_ca(self) -> str:
         """Returns the root certificate of the local CA as PEM, for clients to trust.
 
+        The local CA signs the certificates of routes that have none from an ACME server.
+
         Raises:
-            NotFound: the local CA has not signed for any route yet.
+            NotFound: the local CA has not signed a certificate for any route yet.
         """
         if root := (await ClusterHandle(self._connection).get()).local_ca_pem:
             return root.decode()
@@ -144,17 +158,20 @@ class Routes:
     async def set_dns_zone(
         self, name: str, provider: str, options: Mapping[str, str], *, resolvers: Sequence[str] = ()
     ) -> None:
-        """Makes the CA validate the hosts in a zone through DNS. Their failed orders are repeated at once.
+        """Configures a DNS zone, so that certificates for its hosts are validated with the ACME DNS challenge.
+
+        Failed certificate orders for these hosts are retried immediately.
 
         Args:
-            name: a domain in lower case, which includes all names below it.
-            provider: a provider of dns-lexicon, or ``cname`` if CNAMEs lead the challenges into another zone.
-            options: the provider's options, such as ``auth_token``. No call returns them.
-            resolvers: the IP addresses of up to three resolvers that see the zone as the CA does, if the managers'
-                own do not.
+            name: the zone's domain in lower case. The zone includes all names below it.
+            provider: the name of a dns-lexicon provider, or ``cname`` if CNAME records delegate the challenges to
+                another zone.
+            options: the provider's options, such as ``auth_token``. They are write-only: no call returns them.
+            resolvers: the IP addresses of up to three resolvers that see the zone as the CA does. They are needed only
+                if the managers' own resolvers do not.
 
         Raises:
-            InvalidArgument: the provider or an option is unknown, or the leader cannot sign in with them.
+            InvalidArgument: the provider or an option is unknown, or the leader cannot sign in to the provider.
         """
         request = SetDnsZoneRequest(name=name, provider=provider, options=options, resolvers=resolvers)
         timeout_s = (defaults.DNS_SIGN_IN_TIMEOUT_MS + defaults.RPC_TIMEOUT_MS) / 1000
@@ -162,25 +179,25 @@ class Routes:
             await self._connection.control.SetDnsZone(request, timeout=timeout_s)
 
     async def dns_zones(self) -> builtins.list[DnsZoneSummary]:
-        """Returns the zones without their credentials, ordered by name."""
+        """Returns the DNS zones that `set_dns_zone` has configured, without their credentials, ordered by name."""
         with rpc_errors("list the DNS zones"):
             return list((await self._connection.control.ListDnsZones(ListDnsZonesRequest())).zones)
 
     async def remove_dns_zone(self, name: str, *, force: bool = False) -> None:
-        """Removes a zone with its credentials. Its hosts keep their certificates until those expire.
+        """Removes a DNS zone and its credentials. The zone's hosts keep their certificates until these expire.
 
         Raises:
             NotFound: there is no such zone.
-            FailedPrecondition: routes use it, and `force` is not set.
+            FailedPrecondition: routes use the zone, and `force` is not set.
         """
         with rpc_errors("remove the DNS zone"):
             await self._connection.control.RemoveDnsZone(RemoveDnsZoneRequest(name=name, force=force))
 
     async def set_external_account(self, key_id: str, hmac_key: str) -> None:
-        """Stores the external account binding that some CAs require. Two empty strings remove it.
+        """Stores the ACME external account binding (EAB) that some CAs require. Two empty strings remove it.
 
         Raises:
-            InvalidArgument: one of them is missing, or the key is not in Base64.
+            InvalidArgument: only one of the two values is given, or `hmac_key` is not in Base64.
         """
         request = SetExternalAccountRequest(key_id=key_id, hmac_key=hmac_key)
         with rpc_errors("set the external account"):
@@ -189,24 +206,28 @@ class Routes:
     async def history(
         self, service_id: str, span_ms: int = defaults.USAGE_FINE_KEPT_MS, *, steps: int = 60, wait_ms: int = 0
     ) -> RequestCounts:
-        """Returns the recent requests, errors and response times of a service's routes, without those that redirect.
+        """Returns the recent history of requests, errors and response times for a service's routes.
+
+        Routes that redirect are not counted.
 
         Args:
             service_id: the service's ID.
-            span_ms: how far to look back, at most a day. Steps are multiples of 10 s, and beyond an hour of 5 min.
-            steps: the most steps to return.
-            wait_ms: how long to wait for a slow node, if less than for other calls.
+            span_ms: how far to look back, at most a day. The length of a step is a multiple of 10 seconds, or of 5
+                minutes if the span exceeds an hour.
+            steps: the maximum number of steps in each time series.
+            wait_ms: a shorter timeout for slow nodes than other calls have, or 0 for the usual timeout.
         """
         call = UsageCall(detail=UsageCall.DETAIL_REQUESTS, service_id=service_id, steps=steps, wait_ms=wait_ms)
         return await read_requests(self._connection, call, span_ms)
 
     async def traffic(self, service: str = "") -> builtins.list[RouteTraffic]:
-        """Returns the requests of each route on all nodes, in total and by revision of the tasks. Redirects have none.
+        """Returns the request counts of each route, summed over all nodes, in total and for each service revision.
 
-        The figures are up to one heartbeat period old. The totals start again when another manager becomes the leader.
+        Routes that redirect have no counts. The figures are up to one heartbeat period old, and the totals are reset
+        when another manager becomes the leader.
 
         Args:
-            service: a name or ID. The default is all services.
+            service: the name or ID of a service. The default is all services.
 
         Raises:
             NotFound: there is no such service.

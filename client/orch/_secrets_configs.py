@@ -1,4 +1,4 @@
-"""The handles for secrets and configs."""
+"""The `client.secrets` and `client.configs` handles."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ D = TypeVar("D", bound=Secret | Config)
 
 
 class DataObjects(Objects[D]):
-    """What secrets and configs have in common: named data that never changes, and that tasks mount as a file."""
+    """The base class of `Secrets` and `Configs`, which manage named, immutable data that tasks mount as a file."""
 
     async def create(
         self, name: str, data: bytes, *, labels: Mapping[str, str] | None = None, templated: bool = False
     ) -> WriteResult[D]:
-        """Stores data under a name. If `templated` is set, its placeholders are expanded for each task.
+        """Creates a secret or config. If `templated` is set, the placeholders in `data` are expanded for each task.
 
         Raises:
             AlreadyExists: the name is taken.
@@ -30,7 +30,9 @@ class DataObjects(Objects[D]):
         return await self._create(CreateRequest(spec=self._wrap(spec)), name)
 
     async def update(self, item: D, spec: SecretSpec | ConfigSpec) -> WriteResult[D]:
-        """Replaces the labels with those in `spec`. Its data must be empty or unchanged.
+        """Replaces the labels of a secret or config with the labels in `spec`.
+
+        The data cannot be changed, so the data in `spec` must be empty or the same as before.
 
         Raises:
             OutOfDate: the object has changed since `item` was read.
@@ -39,7 +41,7 @@ class DataObjects(Objects[D]):
         return await self._update(request, item.spec.annotations.name)
 
     async def remove(self, reference: str) -> None:
-        """Removes an object. Raises `FailedPrecondition` if a service uses it."""
+        """Removes a secret or config, or raises `FailedPrecondition` if a service uses it."""
         await self._remove(reference)
 
     def _wrap(self, spec: Any) -> Spec:
@@ -47,12 +49,12 @@ class DataObjects(Objects[D]):
 
 
 class Secrets(DataObjects[Secret]):
-    """Secrets. Their data can be written but never read."""
+    """Manages the cluster's secrets. A secret's data can be written, but never read back."""
 
     _type = Secret
 
 
 class Configs(DataObjects[Config]):
-    """Configs: files for tasks that are not secret."""
+    """Manages the cluster's configs, which are non-secret files that tasks can mount."""
 
     _type = Config

@@ -1,4 +1,4 @@
-"""The handle for services."""
+"""The `client.services` handle, which manages services and their rollouts."""
 
 from __future__ import annotations
 
@@ -44,17 +44,19 @@ APPLY_TIMEOUT_S: Final = 30.0
 
 
 class Services(Objects[Service]):
-    """Services, whether or not they belong to a stack.
+    """Creates, updates, scales, rolls back and removes services, whether or not they belong to a stack.
 
-    A write returns when the cluster has stored it. `wait` and `wait_converged` follow its effect.
+    A write returns as soon as the cluster has stored the change. Use `wait` or `wait_converged` to wait until the tasks
+    reflect it.
     """
 
     _type = Service
 
     async def task_counts(self, *filters: Filter, **where: str | Iterable[str]) -> Mapping[str, TaskCounts]:
-        """Returns the numbers of tasks by the ID of each service that matches, as in `list`. The manager counts.
+        """Returns the task counts of each matching service, by service ID. The conditions are the same as for `list`.
 
-        Any other ID has zeros.
+        The manager does the counting, so no tasks are transferred. Looking up any other ID in the result gives zero
+        counts.
         """
         request = ListRequest(filters=[*filters, *as_filters(**where)], task_counts=True)
         (page,) = [page async for page in self._pages(request)]
@@ -63,13 +65,16 @@ class Services(Objects[Service]):
     async def create(
         self, spec: ServiceSpec, *, registry_auth: bool | RegistryLogin = False, timeout_s: float = RELEASE_TIMEOUT_S
     ) -> WriteResult[Service]:
-        """Creates a service.
+        """Creates a service, and returns without waiting for its tasks.
 
-        A removed service keeps its name and ports until its tasks have stopped. If `spec` needs them, this waits.
+        A removed service keeps its name and ports until its tasks have stopped. If `spec` needs that name or those
+        ports, the call first waits for them.
 
         Args:
-            spec: needs at least a name and an image. Without a mode, it has one replica.
-            registry_auth: the credentials that nodes pull the image with. True sends those of ``docker login``.
+            spec: the service's spec, which needs at least a name and an image. Without a mode, the service has one
+                replica.
+            registry_auth: the credentials with which nodes pull the image. True sends the credentials that ``docker
+                login`` has stored on this machine.
             timeout_s: how long to wait for removed services, in seconds; at most 120.
 
         Raises:
@@ -89,10 +94,10 @@ class Services(Objects[Service]):
         registry_auth: bool | RegistryLogin = False,
         timeout_s: float = RELEASE_TIMEOUT_S,
     ) -> WriteResult[Service]:
-        """Replaces the spec of a service that was read before. If its tasks change, a rolling update begins.
+        """Replaces the spec of a service that the caller has read. If its tasks must change, a rolling update begins.
 
-        The manager writes to services too, so `edit` is usually easier. The options and other errors are those of
-        `create`.
+        The call fails if the service has changed since it was read, and the manager changes services too, so `edit` is
+        usually easier. The options and the other errors are those of `create`.
 
         Raises:
             OutOfDate: the service has changed since it was read.
@@ -114,9 +119,10 @@ class Services(Objects[Service]):
         registry_auth: bool | RegistryLogin = False,
         timeout_s: float = RELEASE_TIMEOUT_S,
     ) -> WriteResult[Service]:
-        """Lets a function change the latest spec of a service or standalone container, and stores the result.
+        """Reads the spec of a service or standalone container, calls `edit` to modify it, and stores the result.
 
-        If the service changes meanwhile, `edit` is called again. The options and errors are those of `update`.
+        If the service changes in between, `edit` is called again with the new spec. The options and errors are those of
+        `update`.
         """
 
         async def attempt() -> WriteResult[Service]:
@@ -129,7 +135,9 @@ class Services(Objects[Service]):
         return await repeat_if_out_of_date(attempt)
 
     async def scale(self, service: str | Service, replicas: int) -> WriteResult[Service]:
-        """Sets the number of replicas of a service, or of completions of a job. `service` is as in `rollback`.
+        """Sets the number of replicas of a service, or the number of completions of a job.
+
+        `service` is a name or ID, or a `Service` that must not have changed since it was read.
 
         Raises:
             NotFound: there is no such service.
@@ -142,9 +150,10 @@ class Services(Objects[Service]):
         return WriteResult(scaled.services[0], tuple(scaled.warnings))
 
     async def scale_many(self, replicas: Mapping[str, int]) -> builtins.list[Service]:
-        """Scales several services, given by name or ID, in one transaction. Warnings arrive as notices.
+        """Scales several services in one transaction, and returns the updated services.
 
-        The errors are those of `scale`.
+        `replicas` maps each service's name or ID to its new count. Warnings are reported as notices, and the errors are
+        those of `scale`.
         """
         scaled = await self._scale(replicas)
         for warning in scaled.warnings:
@@ -156,14 +165,21 @@ class Services(Objects[Service]):
             return await self._connection.control.ScaleServices(_scales(replicas, version_index))
 
     async def plan_scale(self, reference: str, replicas: int) -> PlanStackResponse:
-        """Returns which tasks `scale` would stop and where new ones would run. It has the same errors."""
+        """Previews `scale` without changing anything: returns which tasks would stop and where new tasks would run.
+
+        It raises the same errors as `scale`.
+        """
         with rpc_errors(f"plan to scale {reference}"):
             return await self._connection.control.PlanScale(_scales({reference: replicas}), timeout=APPLY_TIMEOUT_S)
 
     async def rebalance(self, *targets: str, dry_run: bool = False) -> RebalanceResponse:
-        """Starts the moves that rebalance stacks or services, by default all. Returns them, and what cannot move.
+        """Starts moving tasks between nodes to rebalance the given stacks or services, or by default all services.
 
-        While earlier moves of these services are unfinished, it returns those and starts none.
+        If earlier moves of these services are unfinished, it returns those moves and starts no new ones. With
+        `dry_run`, the moves are only planned.
+
+        Returns:
+            The planned moves, and the tasks that cannot be moved.
 
         Raises:
             NotFound: a target does not exist.
@@ -175,7 +191,10 @@ class Services(Objects[Service]):
     def follow_rebalance(
         self, plan: RebalanceResponse, *, timeout_s: float = WAIT_TIMEOUT_S
     ) -> AsyncGenerator[Progress]:
-        """Yields the progress of the moves that `rebalance` has returned. The outcome is FAILED if one is abandoned."""
+        """Yields the progress of the task moves that `rebalance` has returned. The last value has the `Outcome`.
+
+        The outcome is `Outcome.FAILED` if a move is abandoned.
+        """
         goal = RebalanceGoal(plan.moves, now_unix_ms())
         filters = of_services({move.service_name for move in plan.moves})
         return follow_progress(self._connection, "the rebalance", filters, goal, timeout_s=timeout_s)
@@ -183,7 +202,11 @@ class Services(Objects[Service]):
     async def plan(
         self, reference: str, action: Literal["restart", "rollback", "resume", "promote", "run"], *, force: bool = False
     ) -> PlanStackResponse:
-        """Returns what such a method or `Jobs.run` would change and where new tasks would run, or raises its errors."""
+        """Previews an action on a service: returns what it would change and where new tasks would run.
+
+        `action` is the name of the method to preview: `restart`, `rollback`, `resume`, `promote` or `Jobs.run`. The
+        preview raises the same errors as that method.
+        """
         request = UpdateRequest(id=reference, force=force)
         setattr(request, action, True)
         return await self._plan(request, reference, APPLY_TIMEOUT_S)
@@ -196,13 +219,15 @@ class Services(Objects[Service]):
         run_jobs: bool = False,
         registry_auth: bool | RegistryLogin = False,
     ) -> WriteResult[Service]:
-        """Returns a service to the last successful revision before this one. Wait for it with ``rolling_back=True``.
+        """Starts rolling a service back to its last successful revision before the current revision.
+
+        To wait for the rollback, call `wait` or `wait_converged` with ``rolling_back=True``.
 
         Args:
-            service: a name or ID, or a service that must not have changed since it was read.
-            force: also revert a rollback, if the abandoned revision had succeeded.
+            service: a name or ID, or a `Service` that must not have changed since it was read.
+            force: also undo an earlier rollback, provided that the revision which it abandoned had succeeded.
             run_jobs: run a restored job or one-shot task again. Otherwise, it counts as completed.
-            registry_auth: as in `create`.
+            registry_auth: the credentials with which nodes pull the image, as in `create`.
 
         Raises:
             FailedPrecondition: no previous revision succeeded, or the service has been rolled back already.
@@ -221,10 +246,12 @@ class Services(Objects[Service]):
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
 
     async def pause(self, service: str | Service) -> WriteResult[Service]:
-        """Stops a service's update or rollback from replacing further tasks. `service` is as in `rollback`.
+        """Pauses a service's update or rollback, so that no further tasks are replaced.
+
+        `service` is a name or ID, or a `Service` that must not have changed since it was read.
 
         Raises:
-            FailedPrecondition: none is in progress or paused.
+            FailedPrecondition: the service has no update or rollback that is in progress or paused.
         """
         return await self._act(service, UpdateRequest(pause=True))
 
@@ -233,19 +260,22 @@ class Services(Objects[Service]):
         return await self._act(service, UpdateRequest(resume=True))
 
     async def promote(self, service: str | Service, *, force: bool = False) -> WriteResult[Service]:
-        """Lets an update continue past its canaries.
+        """Promotes a service's canaries, so that the update continues with the remaining tasks.
 
         Args:
-            service: as in `rollback`.
-            force: also promote canaries that are failing. Requests then no longer fail the update.
+            service: a name or ID, or a `Service` that must not have changed since it was read.
+            force: also promote canaries that are failing. Failed requests then no longer fail the update.
 
         Raises:
-            FailedPrecondition: it has no canaries, or they are failing.
+            FailedPrecondition: the service has no canaries, or they are failing and `force` is not set.
         """
         return await self._act(service, UpdateRequest(promote=True, force=force))
 
     async def restart(self, service: str | Service) -> WriteResult[Service]:
-        """Replaces all tasks of a service in a rolling update. `service` is as in `rollback`."""
+        """Replaces all tasks of a service in a rolling update, without changing its settings.
+
+        `service` is a name or ID, or a `Service` that must not have changed since it was read.
+        """
         return await self._act(service, UpdateRequest(restart=True))
 
     async def _act(self, service: str | Service, request: UpdateRequest) -> WriteResult[Service]:
@@ -257,20 +287,22 @@ class Services(Objects[Service]):
         return await self._update(request, _name(service))
 
     async def remove(self, service: str | Service, *, wait: bool = True) -> Service:
-        """Removes a service, and returns it as it was. Warnings arrive as notices.
+        """Removes a service, and returns it as it was before the removal. Warnings are reported as notices.
 
         Args:
-            service: a name or ID, or a service.
-            wait: return only when its processes have exited. `follow_removal` also shows the progress.
+            service: a name, an ID or a `Service`.
+            wait: return only when the service's tasks have exited. To see the progress, pass False and use
+                `follow_removal`.
 
         Raises:
             NotFound: there is no such service.
-            RemovalTimeoutError: it still has tasks after 10 minutes.
-            NotConvergedError: it was removed, but a node that is down may still run one of its tasks.
+            RemovalTimeoutError: the service still has tasks after 10 minutes.
+            NotConvergedError: the service was removed, but a node that is down may still be running one of its tasks.
         """
         if isinstance(service, str):
             stored = Service()
-            with suppress(NotFound):  # the removal tells a missing service from a forbidden one
+            # Let the removal raise the error, because it distinguishes a missing service from a forbidden one.
+            with suppress(NotFound):
                 stored = await self.get(service)
             response = await self._remove(service)
         else:
@@ -297,16 +329,18 @@ class Services(Objects[Service]):
         rolling_back: bool = False,
         scaling: bool = False,
     ) -> AsyncGenerator[Progress]:
-        """Yields the progress of services until they have converged or clearly will not, like `Stacks.wait`.
+        """Yields the progress of services until they have converged or clearly will not.
 
-        The other members of their pods start and stop with them, and are awaited too.
+        The last value has the `Outcome`, and `Stacks.wait` describes when a service counts as converged. If a service
+        is part of a pod, the wait includes the pod's other members, because they start and stop together.
 
         Args:
-            *services: names, IDs, or services, such as the `WriteResult.value` of a write.
-            timeout_s: the time limit in seconds.
-            since_unix_ms: when the change began; now by default. A rollback that finished earlier is not a failure.
-            rolling_back: a completed rollback counts as converged.
-            scaling: an update that waits for a dependency, or is paused, need not finish.
+            *services: names, IDs or `Service` objects, such as the `WriteResult.value` of a write.
+            timeout_s: the timeout in seconds.
+            since_unix_ms: when the awaited change began; now by default. A rollback that finished earlier does not
+                count as a failure.
+            rolling_back: treat a completed rollback as converged. Set this after `rollback`.
+            scaling: do not wait for an update that is paused or waits for a dependency. Set this after `scale`.
 
         Raises:
             NotFound: a service does not exist.
@@ -338,7 +372,9 @@ class Services(Objects[Service]):
         rolling_back: bool = False,
         scaling: bool = False,
     ) -> Progress:
-        """Returns the last value of `wait`, which has the same arguments and errors.
+        """Waits until services have converged, and returns the final progress.
+
+        The arguments and the other errors are those of `wait`.
 
         Raises:
             NotConvergedError: the outcome is not `Outcome.CONVERGED`.
@@ -350,7 +386,7 @@ class Services(Objects[Service]):
         return await require_converged(updates, ", ".join(names), f"orch service ps {' '.join(names)} --no-trunc")
 
     async def _wait_for_ports(self, service: Service, spec: ServiceSpec, timeout_s: float) -> None:
-        # A caller that has edited the spec in place has overwritten the old ports.
+        # If the caller has edited the spec in place, the old ports are unknown, so treat all ports as new.
         old_ports = () if spec is service.spec else service.spec.endpoint.ports
         if any(port not in old_ports for port in spec.endpoint.ports):
             await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)

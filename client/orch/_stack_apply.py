@@ -1,4 +1,4 @@
-"""Sends a stack to the leader: builds the request, has new privileges confirmed, and retries."""
+"""Sends a stack to the leader: builds the request, asks the user to confirm new privileges, and retries."""
 
 from __future__ import annotations
 
@@ -40,7 +40,11 @@ _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the hi
 async def apply_request(
     stack: LoadedStack, *, prune: bool, resolve_image: str, registry_auth: bool
 ) -> ApplyStackRequest:
-    """Returns the request for a deploy or its plan. Raises `InvalidArgument` if the stack is too large."""
+    """Returns the `ApplyStackRequest` that deploys a loaded stack or plans its deploy.
+
+    Raises:
+        InvalidArgument: the stack is too large.
+    """
     request = ApplyStackRequest(
         spec=stack.spec,
         source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
@@ -59,7 +63,7 @@ async def apply_request(
 
 @contextmanager
 def locating_refusals(stack: LoadedStack) -> Iterator[None]:
-    """Adds the file and line to an error with which the managers refuse one of a stack's routes."""
+    """Returns a context manager that adds the stack file's name and line to errors about one of the stack's routes."""
     try:
         yield
     except OrchError as error:
@@ -70,19 +74,22 @@ def locating_refusals(stack: LoadedStack) -> Iterator[None]:
 
 
 def not_granted(request: ApplyStackRequest) -> FailedPrecondition:
-    """Returns the error for privileges that the user has declined."""
+    """Returns the error to raise when the user declines to grant the privileges that a stack needs."""
     return FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")
 
 
 def built_references(spec: StackSpec, builds: Sequence[Build]) -> list[str]:
-    """Returns the images of a stack that the builds produce, as its services spell them."""
+    """Returns the image references in a stack's services that one of the builds produces, exactly as written there."""
     built = {tagged_name(name) for build in builds for name in (build.image, *build.tags)}
     used = {source.image for service in spec.services for source in all_images(service.task.container)}
     return sorted(image for image in used if "@" not in image and tagged_name(image) in built)
 
 
 async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[Grant]:
-    """Returns a grant for each build that may run privileged steps. Those of a team's members never may."""
+    """Returns a `Grant` for the user to confirm for each build that is allowed to run privileged steps.
+
+    The list is empty for a team member, whose builds may never run such steps.
+    """
     names = [f"the build of {build.image}" for build in builds if "security.insecure" in build.allow]
     if names and await connection.team():
         return []
@@ -98,7 +105,14 @@ async def apply_confirmed(
     deadline_s: float,
     confirm: Callable[[Sequence[Grant]], bool] | None,
 ) -> ApplyStackResponse:
-    """Applies a stack. If it has new root-equivalent privileges, `confirm` is asked first."""
+    """Sends a deploy or rollback to the leader, and asks `confirm` before it grants new root-equivalent privileges.
+
+    If such privileges are needed, the first request only reports them, and the request is sent again once the user has
+    agreed. Without `confirm`, there is no question.
+
+    Raises:
+        FailedPrecondition: `confirm` returned False.
+    """
     request.confirm_grants = confirm is not None
     response = await _apply(connection, request, deadline_s)
     risky = [grant for grant in response.grants if grant.needs_confirmation]
@@ -108,13 +122,14 @@ async def apply_confirmed(
     if not confirm(risky):
         raise not_granted(request)
     request.confirm_grants = False
-    if response.restored_release:  # The default target may have changed during the question.
+    # Pin the release to roll back to, because the default may have changed while the user was being asked.
+    if response.restored_release:
         request.rollback.to_release = response.restored_release
     return await _apply(connection, request, time.monotonic() + left_s)
 
 
 async def _apply(connection: Connection, request: ApplyStackRequest, deadline_s: float) -> ApplyStackResponse:
-    """Applies the stack, retrying if no manager is available or the response was lost.
+    """Sends an `ApplyStack` request, and retries with backoff if no manager is available or the response was lost.
 
     Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
     """

@@ -1,7 +1,7 @@
-"""The public functions that read stack files.
+"""The public functions that load and validate stack files.
 
-Every command imports the client, but few read a stack file. So `_loader` imports the Compose loader and YAML on first
-use, as the command table does with commands. This is the client's only late import (decision 42).
+Every command imports the client, but few commands read a stack file. `_loader` therefore imports the Compose loader and
+YAML lazily, just as the command table imports commands lazily. This is the client's only lazy import (decision 42).
 """
 
 from __future__ import annotations
@@ -38,17 +38,19 @@ def load_stack(
 ) -> LoadedStack:
     """Loads a stack from files in the format of the Compose Specification. It needs no cluster.
 
-    The result's ``spec`` may be changed before it is passed to `Stacks.deploy` or `Stacks.plan`.
+    You may change the result's ``spec`` before you pass it to `Stacks.deploy` or `Stacks.plan`.
 
     Args:
-        *files: paths or open binary files; later ones override earlier ones. Relative paths inside them start from the
-            directory of the first path. The default is ``COMPOSE_FILE``, or the file that ``orch deploy`` would find.
-        name: the stack's name. `NameSource` lists the defaults.
+        *files: paths or open binary files, of which later files override earlier files. Relative paths inside the files
+            are resolved against the directory of the first path. The default is ``COMPOSE_FILE``, or the file that
+            ``orch deploy`` would find.
+        name: the stack's name. `NameSource` lists where the default comes from.
         profiles: the profiles whose services are included. ``*`` selects all. The default is ``COMPOSE_PROFILES``.
         env_files: files with variables for interpolation. The default is ``COMPOSE_ENV_FILES``, or ``.env`` next to the
             first file.
-        environment: variables that take precedence over those files. The default is this process's environment.
-        check_only: a secret or config without content is only a warning. Do not deploy the result.
+        environment: variables that take precedence over `env_files`. The default is this process's environment.
+        check_only: report a secret or config without content as a warning instead of an error. Do not deploy the
+            result.
 
     Raises:
         StackFileError: the stack is not valid.
@@ -68,10 +70,13 @@ def check_stack(
     env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
     environment: Mapping[str, str] | None = None,
 ) -> tuple[dict[str, Any], tuple[Problem, ...]]:
-    """Validates a stack as `load_stack` does, except that a secret or config without content is only a warning.
+    """Validates stack files without a cluster, and returns the merged document and the warnings.
+
+    The arguments and errors are those of `load_stack`, except that a secret or config without content is only a
+    warning.
 
     Returns:
-        The merged and interpolated file as plain values, and the warnings.
+        The merged and interpolated stack file as plain dicts and lists, and the warnings.
     """
     with _loader() as loader:
         sources = loader.read_sources(files, name, profiles, env_files, environment)
@@ -81,7 +86,7 @@ def check_stack(
 
 @contextmanager
 def _loader() -> Iterator[ModuleType]:
-    """Yields the module that runs the Compose loader, and converts its errors."""
+    """Imports and yields the module that runs the Compose loader, and converts `ComposeError` to `StackFileError`."""
     try:
         yield import_module("orch._stack_loader")
     except ComposeError as error:

@@ -1,6 +1,7 @@
-"""Runs the Compose loader on a stack's files: those that the caller names, or else those that Docker Compose would use.
+"""Finds and reads a stack's files, and runs the Compose loader on them.
 
-Only `_stack_files` imports this module, on first use.
+If the caller names no files, they are found in the way that Docker Compose finds them. Only `_stack_files` imports this
+module, on first use.
 """
 
 from __future__ import annotations
@@ -28,21 +29,29 @@ _DEFAULT_FILES: Final = (*_OWN_FILES, *_COMPOSE_FILES)
 
 
 class StackSources(NamedTuple):
-    """The input of the loader."""
+    """The input of the Compose loader: the contents of the stack files, and the options for loading them."""
 
     files: list[SourceFile]
     options: LoadOptions
 
 
 def load(sources: StackSources, *, check_only: bool) -> LoadedStack:
-    """Returns the result of `load_stack`. Raises `ComposeError`."""
+    """Runs the Compose loader on the files, and returns the stack for `load_stack`.
+
+    Raises:
+        ComposeError: the stack is not valid.
+    """
     if check_only:
         return loader.build_stack(loader.load_model(sources.files, sources.options), "", check_only=True)
     return loader.load_stack(sources.files, sources.options)
 
 
 def check(sources: StackSources) -> tuple[dict[str, Any], tuple[Problem, ...]]:
-    """Returns the result of `check_stack`. Raises `ComposeError`."""
+    """Validates the files, and returns the merged document as plain values and the warnings, for `check_stack`.
+
+    Raises:
+        ComposeError: the stack is not valid.
+    """
     model = loader.load_model(sources.files, sources.options)
     warnings = loader.build_stack(model, "", check_only=True).warnings
     plain = to_plain(model.root)
@@ -58,7 +67,13 @@ def read_sources(
     env_files: Iterable[File],
     environment: Mapping[str, str] | None,
 ) -> StackSources:
-    """Reads what the arguments of `load_stack` select. Raises `ComposeError`, `InvalidArgument` or `NotFound`."""
+    """Reads the stack files and env files that the arguments of `load_stack` select, and returns the loader's input.
+
+    Raises:
+        ComposeError: an env file is not valid.
+        InvalidArgument: a file cannot be read, or is too large.
+        NotFound: no file was given, and there is no default file.
+    """
     require_lists(profiles=profiles, env_files=env_files)
     report = Report()
     given = LoadOptions(
@@ -77,7 +92,10 @@ def read_sources(
 
 
 def _with_env_files(options: LoadOptions, report: Report) -> LoadOptions:
-    """Applies ``COMPOSE_ENV_FILES`` and ``COMPOSE_DISABLE_ENV_FILE``."""
+    """Returns the options with the env files that ``COMPOSE_ENV_FILES`` and ``COMPOSE_DISABLE_ENV_FILE`` select.
+
+    Env files that the caller has named take precedence over both variables.
+    """
     if options.env_files:
         return options
     if paths := listed(options.environment, "COMPOSE_ENV_FILES"):
@@ -86,14 +104,18 @@ def _with_env_files(options: LoadOptions, report: Report) -> LoadOptions:
     if is_dotenv_disabled(options.environment):
         return without_dotenv
     variables = _variables(options, report)
-    if is_dotenv_disabled(variables):  # Compose still takes its own settings from a .env that disables itself.
+    # If the .env file itself disables .env, Compose still takes its COMPOSE_* settings from that file.
+    if is_dotenv_disabled(variables):
         settings = {name: value for name, value in variables.items() if name.startswith("COMPOSE_")}
         return without_dotenv._replace(environment={**settings, **options.environment})
     return options
 
 
 def _find_files(options: LoadOptions, report: Report) -> tuple[list[SourceFile], LoadOptions]:
-    """Reads the files in ``COMPOSE_FILE``, or else the default file of the current directory."""
+    """Reads the stack files listed in ``COMPOSE_FILE``, or else the default file of the current directory.
+
+    It returns the files, and the options adjusted to where the files were found.
+    """
     variables = _variables(options, report)
     paths = listed(variables, "COMPOSE_FILE", variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep)
     default = _first_existing(_DEFAULT_FILES)

@@ -1,4 +1,4 @@
-"""Lists and deletes the volumes of a stack. The leader decides which may go."""
+"""Lists and deletes the volumes of a stack. The leader decides which volumes may be deleted."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from orch_proto.control_pb2 import ListStackVolumesRequest, RemoveStackVolumeReq
 from orch_rpc.errors import FailedPrecondition, PermissionDenied, rpc_errors
 from orch_support.text import first_few
 
-#: The leader asks the nodes before and after they delete.
+#: The timeout of these calls. It allows for the leader to query the nodes both before and after the deletion.
 _TIMEOUT_S: Final = (defaults.RPC_TIMEOUT_MS + 2 * defaults.NODE_CALL_TIMEOUT_MS + defaults.DISK_CALL_TIMEOUT_MS) / 1000
 _NAMES_SHOWN: Final = 5
 
 
 async def list_stack_volumes(connection: Connection, stack: str) -> list[StackVolume]:
-    """Implements `Stacks.volumes`."""
+    """Returns each node's copy of a stack's volumes, and sends a notice that names any unreachable nodes.
+
+    This implements `Stacks.volumes`.
+    """
     try:
         with rpc_errors(f"list the volumes of stack {stack}"):
             request = ListStackVolumesRequest(stack=stack)
@@ -38,7 +41,11 @@ async def remove_stack_volumes(
     listed: Sequence[StackVolume],
     on_result: Callable[[StackVolume], object] | None,
 ) -> list[StackVolume]:
-    """Implements `Stacks.remove_volumes`."""
+    """Deletes the listed copies of a removed stack's volumes, and returns the copies that were deleted.
+
+    Copies with a ``keep_reason`` are skipped. If a copy has an ``obstacle``, `FailedPrecondition` is raised after the
+    other copies have been deleted. This implements `Stacks.remove_volumes`.
+    """
     node_ids: dict[str, list[str]] = {}
     for copy in listed:
         if not copy.keep_reason and not copy.obstacle:

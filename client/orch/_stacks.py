@@ -1,4 +1,4 @@
-"""The handle for stacks."""
+"""The `client.stacks` handle, which deploys and manages stacks."""
 
 from __future__ import annotations
 
@@ -90,7 +90,10 @@ _LEFT_OR_REMOVED: Final = (CHANGE_KIND_NONE, CHANGE_KIND_REMOVE)
 
 
 class Stacks(Objects[Stack]):
-    """Stacks: services that are deployed together from a Compose file."""
+    """Deploys, rolls back, stops, starts and removes stacks.
+
+    A stack is a group of services and their resources that are deployed together from a Compose file.
+    """
 
     _type = Stack
 
@@ -110,25 +113,27 @@ class Stacks(Objects[Stack]):
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
 
-        It returns before the tasks run: pass the result to `wait` or `wait_converged`. If the stack needs the name or a
-        port of a removed service, the deploy first waits until that service's tasks have stopped.
+        The call returns before the tasks are running, so pass the result to `wait` or `wait_converged`. If the stack
+        needs the name or a port of a removed service, the deploy first waits until that service's tasks have stopped.
 
         Args:
-            stack: the path of a stack file, whose warnings become notices, or the result of `load_stack`.
+            stack: the path of a stack file, whose warnings are reported as notices, or the result of `load_stack`.
             prune: remove the stack's services, networks, secrets and configs that are not in the file. Services of
                 inactive profiles are kept.
-            build: also build the images that already exist. Otherwise, those are built only if a base of theirs is.
+            build: also rebuild the images that already exist. Otherwise, an existing image is rebuilt only if one of
+                its base images has changed or is rebuilt.
             resolve_image: when to resolve image tags to digests.
-            registry_auth: send the credentials of ``docker login`` for the stack's registries to the nodes.
+            registry_auth: send the credentials that ``docker login`` has stored for the stack's registries to the
+                nodes.
             timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
-                most 30 s), in seconds. Builds have no time limit, and their time does not count.
-            on_build: receives the progress of builds, as in `Images.build_and_deliver`.
-            confirm: decides whether new root-equivalent privileges on a node are granted. It is called only if
-                there are any: before privileged builds run, and before the services change. Without it, an
-                administrator's deploy grants them.
-            if_release: raise `OutOfDate` unless the stack is at this release. With 0, it must not exist.
+                most 30 s), in seconds. Builds have no timeout, and their duration does not count.
+            on_build: called with the progress of builds, as in `Images.build_and_deliver`.
+            confirm: called with any new root-equivalent privileges that the stack needs on a node, and returns whether
+                to grant them. It is called before privileged builds run, and before the services change. Without this
+                callback, an administrator's deploy grants the privileges.
+            if_release: raise `OutOfDate` unless the stack is at this release. With 0, the stack must not exist.
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
-                leader returns to the last successful release. No client has to wait for that.
+                leader rolls back to the last successful release, even if no client is waiting.
 
         Raises:
             StackFileError: the file is not valid.
@@ -146,7 +151,7 @@ class Stacks(Objects[Stack]):
         await run_builds(self._connection, builds, Images(self._connection).build, on_build)
         spec = request.spec
         deadline_s = time.monotonic() + timeout_s
-        with suppress(Unavailable):  # applying retries and reports this
+        with suppress(Unavailable):  # `apply_confirmed` retries during an outage, and reports it.
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         request.if_release = if_release or 0
         request.if_absent = if_release == 0
@@ -169,24 +174,28 @@ class Stacks(Objects[Stack]):
         if_release: int = 0,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
     ) -> Deployment:
-        """Deploys an earlier release again, with its images, secrets and configs. Wait for it as for a deploy.
+        """Rolls a stack back to an earlier release, including its images, secrets and configs.
 
-        Services that the release lacks are removed. Those that were scaled since keep their replica count.
-        Hosts keep their present certificates.
+        Pass the result to `wait` or `wait_converged`, as for a deploy. Services that are not in that release are
+        removed. Services that have been scaled since then keep their replica count, and the hosts of routes keep their
+        current certificates.
 
         Args:
-            stack: a name, or a deploy to undo. That fails if the stack has been deployed again since.
-            to: a release from `history`. By default, the last successful one before the current one.
-            force: also restore an unsuccessful release.
-            keep_secrets: keep the present secrets. Otherwise, a warning names each whose older content returns.
-            run_jobs: run its jobs and one-shot tasks again. Otherwise, they count as completed.
-            if_release: the release that the stack must be at.
-            confirm: as in `deploy`.
+            stack: the stack's name, or a `Deployment` to undo. Undoing fails if the stack has been deployed again
+                since.
+            to: the number of a release from `history`. The default is the last successful release before the current
+                one.
+            force: also allow restoring an unsuccessful release.
+            keep_secrets: keep the current secrets. Otherwise, a warning names each secret that reverts to older
+                content.
+            run_jobs: run the release's jobs and one-shot tasks again. Otherwise, they count as completed.
+            if_release: the release that the stack must currently be at, or 0 for any release.
+            confirm: decides whether to grant new root-equivalent privileges, as in `deploy`.
 
         Raises:
             NotFound: there is no such stack or release.
-            FailedPrecondition: there is no release to return to, or something that it needs is gone or forbidden.
-            OutOfDate: the deploy is no longer the latest.
+            FailedPrecondition: there is no release to roll back to, or something that it needs is gone or forbidden.
+            OutOfDate: the given deploy or `if_release` is no longer the stack's latest release.
         """
         started_at_unix_ms = now_unix_ms()
         name = stack if isinstance(stack, str) else stack.name
@@ -200,7 +209,7 @@ class Stacks(Objects[Stack]):
             request.if_release = stack.release
             request.rollback.to_release = to or stack.last_successful_release
         # A service that a deploy has just pruned keeps its name and ports until its tasks have stopped.
-        with suppress(NotFound, Unavailable):  # applying reports these
+        with suppress(NotFound, Unavailable):  # `apply_confirmed` reports these errors.
             specs = [spec for release in await self.history(name) for spec in release.spec.services]
             await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
         response = await apply_confirmed(self._connection, request, time.monotonic() + APPLY_TIMEOUT_S, confirm)
@@ -209,7 +218,10 @@ class Stacks(Objects[Stack]):
     async def plan_rollback(
         self, name: str, *, to: int = 0, force: bool = False, keep_secrets: bool = False, run_jobs: bool = False
     ) -> PlanStackResponse:
-        """Returns what `rollback` would change and where new tasks would run. It has the same errors."""
+        """Previews `rollback` without changing anything: returns what would change and where new tasks would run.
+
+        It raises the same errors as `rollback`.
+        """
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
             rollback=StackRollback(to_release=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
@@ -223,12 +235,13 @@ class Stacks(Objects[Stack]):
         return [stack.current, *stack.history]
 
     async def diff(self, name: str, old: int = 0, new: int = 0) -> DiffStackResponse:
-        """Returns the changes from one release of a stack to another, in the form that `plan` has.
+        """Returns the changes between two releases of a stack, in the same form as the changes of `plan`.
 
         Args:
             name: the stack's name.
-            old: by default, the release that `rollback` would restore, or else the current one.
-            new: by default, what runs.
+            old: the release to compare from. The default is the release that `rollback` would restore, or else the
+                current release.
+            new: the release to compare to. The default is what is running now.
 
         Raises:
             NotFound: there is no such stack or release.
@@ -238,7 +251,10 @@ class Stacks(Objects[Stack]):
             return await self._connection.control.DiffStack(request)
 
     async def service_revisions(self, deployment: Deployment) -> dict[str, ServiceRevision]:
-        """Returns which revision runs now, for each service that a deploy has created or changed."""
+        """Returns whether each service that a deploy created or changed runs its new revision, its old one or both.
+
+        The result is keyed by service name.
+        """
         changed = {change.id for change in deployment.changes if change.change not in _LEFT_OR_REMOVED}
         running: dict[str, set[int]] = {}
         for task in await Tasks(self._connection).list(brief=True, stack=deployment.id):
@@ -259,7 +275,10 @@ class Stacks(Objects[Stack]):
         resolve_image: Literal["always", "changed", "never"] = "always",
         registry_auth: bool = False,
     ) -> PlanStackResponse:
-        """Returns what `deploy` would change and where new tasks would run. It has the same arguments and errors."""
+        """Previews `deploy` without changing anything: returns what would change and where new tasks would run.
+
+        The arguments and errors are those of `deploy`.
+        """
         loaded = await self._loaded(stack)
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
@@ -272,19 +291,23 @@ class Stacks(Objects[Stack]):
     async def wait(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields a stack's progress until it has converged or clearly will not. The last value has the `Outcome`.
 
-        Values arrive after each change, and up to ten times a second without one. A service has converged when its
-        tasks have stayed up for ``update_config.monitor``; a job, when it has completed. Healthy tasks end the wait
-        for a new service, unless it has a ``monitor`` above 5 s or ``failure_action: rollback``.
-        The processes that the deploy replaces, scales down or prunes must have exited too.
-        An atomic deploy fails when the leader gives it up, which is awaited for up to 45 s beyond the time limit.
+        A value is yielded after each change, and up to ten times a second while nothing changes.
+
+        A service has converged when its tasks have stayed up for ``update_config.monitor``, and a job has converged
+        when it has completed. For a new service, it is enough that its tasks are healthy, unless it has a ``monitor``
+        above 5 s or ``failure_action: rollback``. The tasks that the deploy replaces, scales down or prunes must also
+        have exited.
+
+        An atomic deploy fails when the leader decides to roll it back. The call waits for that decision for up to 45 s
+        beyond the timeout.
 
         Args:
-            stack: the result of `deploy`, or a name. A name stands for the stack's latest release, whoever deployed
+            stack: the result of `deploy`, or a stack's name. A name means the stack's latest release, whoever deployed
                 it, so any rollback since that release was stored gives `Outcome.ROLLED_BACK`.
-            timeout_s: the time limit in seconds.
+            timeout_s: the timeout in seconds.
 
         Raises:
-            NotFound: no stack has this name, or it is being removed.
+            NotFound: no stack has this name, or the stack is being removed.
             Unavailable: contact with the managers was lost and not restored in time.
         """
         if isinstance(stack, str):
@@ -307,9 +330,10 @@ class Stacks(Objects[Stack]):
                 yield progress
 
     async def wait_converged(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> Progress:
-        """Returns the last value of `wait`, which has the same arguments and errors.
+        """Waits until a stack has converged, and returns the final progress.
 
-        The rollback of an atomic deploy is awaited too, with a time limit of its own, before the error is raised.
+        The arguments and the other errors are those of `wait`. If `stack` is an atomic `Deployment` that fails, the
+        call also waits for its rollback, for up to another `timeout_s`, before it raises the error.
 
         Raises:
             NotConvergedError: the outcome is not `Outcome.CONVERGED`.
@@ -326,12 +350,12 @@ class Stacks(Objects[Stack]):
             raise
 
     async def atomic_rollback(self, deployment: Deployment) -> Deployment | None:
-        """Returns the rollback with which the leader has undone an atomic deploy, or None if it has made none.
+        """Returns the rollback with which the leader has undone an atomic deploy, or None if there was no rollback.
 
-        Call it after `wait`, and wait for the result as for a deploy.
+        Call it after `wait`. You can then wait for the returned `Deployment` as for a deploy.
 
         Raises:
-            FailedPrecondition: the rollback was refused.
+            FailedPrecondition: the leader's rollback was refused.
         """
         deadline_s = time.monotonic() + RELEASE_TIMEOUT_S + APPLY_TIMEOUT_S
         stack = await self.get(deployment.id)
@@ -350,10 +374,13 @@ class Stacks(Objects[Stack]):
         return replace(latest_deployment(stack), changes=changes, warnings=warnings)
 
     async def _rollback_changes(self, deployment: Deployment, stack: Stack) -> Sequence[ObjectChange]:
-        """Reconstructs what the leader's rollback did, because no client received its response."""
+        """Returns the changes that the leader's rollback of an atomic deploy has made.
+
+        They are reconstructed from a diff of the two releases, because no client received a response for that rollback.
+        """
         services = {each.spec.annotations.name: each for each in await Services(self._connection).list(stack=stack.id)}
         changes: Sequence[ObjectChange] = ()
-        with suppress(NotFound):  # a very large release leaves the history at once
+        with suppress(NotFound):  # A very large release is dropped from the history immediately.
             changes = (await self.diff(deployment.name, deployment.release, stack.current.number)).changes
         for change in changes:
             service = services.get(change.name) if change.kind == OBJECT_KIND_SERVICE else None
@@ -372,10 +399,11 @@ class Stacks(Objects[Stack]):
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
         """Waits until the services and networks that a deploy has pruned are gone.
 
-        It waits for `timeout_s` seconds, at most 30. Pruned secrets and configs stay hidden in the stack's history.
+        The wait lasts for `timeout_s` seconds, and at most 30. It does not cover pruned secrets and configs, which are
+        hidden but kept for the stack's history.
 
         Returns:
-            The names of the objects that are still in use. They are removed later.
+            The names of the objects that are still in use at the timeout. They are removed later.
         """
         pruned = [
             change
@@ -385,12 +413,14 @@ class Stacks(Objects[Stack]):
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
 
     async def stop(self, name: str, *services: str, wait: bool = True) -> StackStateChange:
-        """Stops a stack's tasks until `start`. Deploys, schedules, requests and autoscaling start nothing.
+        """Stops a stack's tasks, and keeps them stopped until `start` is called.
+
+        Meanwhile, deploys, schedules, requests and autoscaling start no tasks.
 
         Args:
             name: the stack's name.
-            *services: only these services and their pods, named with or without the stack's prefix.
-            wait: return only when `follow_state_change` has ended.
+            *services: stop only these services and their pods. The names may include or omit the stack's prefix.
+            wait: return only when the tasks have exited. To see the progress, pass False and use `follow_state_change`.
 
         Raises:
             NotFound: there is no such stack or service.
@@ -399,11 +429,14 @@ class Stacks(Objects[Stack]):
         return await self._set_stopped(SetStackStoppedRequest(name=name, services=services, stop=True), wait=wait)
 
     async def start(self, name: str, *services: str, wait: bool = True) -> StackStateChange:
-        """Ends a `stop`, which has the same arguments and errors. What was deployed meanwhile is released now."""
+        """Starts the services of a stack that `stop` has stopped, and rolls out anything that was deployed meanwhile.
+
+        The arguments and errors are those of `stop`. With `wait`, the call returns when the services have converged.
+        """
         return await self._set_stopped(SetStackStoppedRequest(name=name, services=services), wait=wait)
 
     async def plan_stop_or_start(self, name: str, *, stop: bool) -> PlanStackResponse:
-        """Returns what the `stop` or the `start` of a whole stack would change."""
+        """Previews stopping a whole stack, or starting it if `stop` is False, and returns what would change."""
         request = SetStackStoppedRequest(name=name, stop=stop)
         with rpc_errors(f"plan the {'stop' if stop else 'start'} of the stack {name}"):
             return await self._connection.control.PlanSetStackStopped(request, timeout=APPLY_TIMEOUT_S)
@@ -411,7 +444,10 @@ class Stacks(Objects[Stack]):
     def follow_state_change(
         self, change: StackStateChange, *, timeout_s: float = WAIT_TIMEOUT_S
     ) -> AsyncGenerator[Progress]:
-        """Yields progress until stopped services have exited, or started ones have converged, as `wait` does."""
+        """Yields the progress of a `stop` or `start`, until the services have exited or have converged.
+
+        The last value has the `Outcome`, as in `wait`.
+        """
         goal = Goal(change.services, change.started_at_unix_ms)
         filters = as_filters(stack=[change.id, change.name])
         return follow_progress(self._connection, f"the stack {change.name}", filters, goal, timeout_s=timeout_s)
@@ -431,7 +467,9 @@ class Stacks(Objects[Stack]):
         return change
 
     async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
-        """Removes a stack with its services, networks, secrets and configs. Volumes are kept: see `remove_volumes`.
+        """Removes a stack with its services, networks, secrets and configs.
+
+        The stack's volumes are kept. Use `remove_volumes` to delete them.
 
         Args:
             name: the stack's name.
@@ -439,11 +477,12 @@ class Stacks(Objects[Stack]):
 
         Raises:
             NotFound: there is no such stack.
-            RemovalTimeoutError: they still exist after 10 minutes.
-            NotConvergedError: the stack was removed, but a node that is down may still run one of its tasks.
+            RemovalTimeoutError: the stack or its tasks still exist after 10 minutes.
+            NotConvergedError: the stack was removed, but a node that is down may still be running one of its tasks.
         """
         stack = Stack()
-        with suppress(NotFound):  # the removal tells a missing stack from a forbidden one
+        # Let the removal raise the error, because it distinguishes a missing stack from a forbidden one.
+        with suppress(NotFound):
             stack = await self.get(name)
         with rpc_errors(f"remove the stack {name}"):
             response = await self._connection.control.RemoveStack(RemoveStackRequest(name=name))
@@ -454,9 +493,10 @@ class Stacks(Objects[Stack]):
         return removal
 
     async def volumes(self, name: str) -> builtins.list[StackVolume]:
-        """Returns each node's copy of a stack's volumes, also after its removal. A notice names unreachable nodes.
+        """Returns each node's copy of a stack's volumes. This also works after the stack has been removed.
 
-        Those that `remove_volumes` would not delete have a ``keep_reason``, or an ``obstacle`` that may pass.
+        A copy that `remove_volumes` would not delete has either a ``keep_reason``, or an ``obstacle``, which may be
+        temporary. Unreachable nodes are reported in a notice.
 
         Raises:
             PermissionDenied: the caller is not an administrator.
@@ -466,15 +506,17 @@ class Stacks(Objects[Stack]):
     async def remove_volumes(
         self, name: str, listed: Sequence[StackVolume], *, on_result: Callable[[StackVolume], object] | None = None
     ) -> builtins.list[StackVolume]:
-        """Deletes volumes of a removed stack with their data, and returns the deleted copies. Backups stay.
+        """Deletes the volumes of a removed stack with their data, and returns the deleted copies. Backups are kept.
 
         Args:
             name: the stack's name.
-            listed: the result of `volumes`, once the user has agreed to it. Nothing else is deleted.
-            on_result: receives each copy that was deleted, or has got a ``keep_reason`` since it was listed.
+            listed: the copies to delete, which are the result of `volumes` once the user has confirmed it. Nothing else
+                is deleted.
+            on_result: called with each copy that was deleted, or that has gained a ``keep_reason`` since it was listed.
 
         Raises:
-            FailedPrecondition: the stack still runs. Or a copy has an obstacle, and only the others were deleted.
+            FailedPrecondition: the stack is still running. Or a copy has an obstacle, in which case the other copies
+                have been deleted.
         """
         return await remove_stack_volumes(self._connection, name, listed, on_result)
 
@@ -489,7 +531,8 @@ class Stacks(Objects[Stack]):
         stack = ObjectChange(kind=OBJECT_KIND_STACK, id=removal.id, name=removal.name)
         async with aclosing(updates):
             async for progress in updates:
-                if progress.outcome and not progress.services:  # The stack itself goes after its services.
+                # The stack object itself is deleted only after its services.
+                if progress.outcome and not progress.services:
                     left_s = min(deadline_s - time.monotonic(), _PRUNE_TIMEOUT_S)
                     if await wait_until_gone(self._connection, [stack], left_s):
                         yield replace(progress, outcome=Outcome.TIMED_OUT)
@@ -500,8 +543,8 @@ class Stacks(Objects[Stack]):
         """Waits until a removed stack and its tasks are gone.
 
         Raises:
-            RemovalTimeoutError: they still exist after `timeout_s` seconds.
-            NotConvergedError: a node that is down may still run one of the tasks.
+            RemovalTimeoutError: the stack or its tasks still exist after `timeout_s` seconds.
+            NotConvergedError: a node that is down may still be running one of the tasks.
         """
         await require_removed(self.follow_removal(removal, timeout_s=timeout_s), f"the stack {removal.name}")
 

@@ -1,4 +1,4 @@
-"""Reads what the rules of `orch_model.status` need."""
+"""Implements the cluster's status and explanations, by reading the state that the `orch_model.status` rules examine."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, rpc_errors
 from orch_support.clock import now_unix_ms
 
-#: Returns past events, given the options of `ClusterHandle.events`.
+#: A function that returns past events, given the options of `ClusterHandle.events`.
 _EventReader = Callable[..., Awaitable[list[ClusterEvent]]]
 _EXPLAINED_EVENTS: Final = 200
-#: How long to wait for the leader's figures.
+#: The timeout for reading the autoscaler's measurements from the leader.
 _USAGE_S: Final = 2.0
 
 
@@ -40,35 +40,45 @@ async def _by_id(connection: Connection, kind: type[T]) -> dict[str, T]:
 
 
 async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_events: _EventReader) -> Snapshot:
-    """Lists the objects and the recent failures."""
+    """Reads the cluster's stacks, services, tasks, nodes and recent warning events into a `Snapshot`."""
     if not info.raft_index:  # this manager has no state to list
         return Snapshot(now_unix_ms(), info)
     stacks = await _by_id(connection, Stack)
     services = await _by_id(connection, Service)
     tasks = await _by_id(connection, Task)
-    # A node may fail between two calls. Tasks must not show the effect while the nodes lack the cause.
+    # Read the nodes after the tasks. If a node fails in between, the snapshot must not show its failed tasks without
+    # the failed node that explains them.
     nodes = await _by_id(connection, Node)
-    # A task that failed for good keeps its output however long ago that was, so the events are limited by number.
+    # Limit the events by number rather than by age: the output of a permanently failed task is needed however long ago
+    # it failed.
     events = await read_events(last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
     return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)
 
 
 def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
-    """Implements `ClusterHandle.status`."""
+    """Returns the problems in a snapshot, for `ClusterHandle.status`.
+
+    If `stack` is set, only that stack's problems and their causes are returned, and an unknown stack raises `NotFound`.
+    """
     problems = find_problems(snapshot)
     if not stack:
         return problems
     names = {each.annotations.name for each in snapshot.stacks.values()}
     names.update(map(snapshot.stack_name, snapshot.services.values()))
-    if stack not in names and snapshot.info.raft_index:  # A manager without any state cannot tell.
+    # A manager without any state cannot tell whether the stack exists.
+    if stack not in names and snapshot.info.raft_index:
         raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
     return with_causes(problems, lambda each: bool(each.affected({stack})))
 
 
 async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_id: str) -> Snapshot:
-    """Implements `ClusterHandle.with_autoscaling`."""
+    """Returns the snapshot with the leader's autoscaling measurements for a service added.
+
+    The snapshot is returned unchanged if the service is not autoscaled, or if the leader does not answer.
+    """
     if snapshot.services.get(service_id, Service()).spec.HasField("autoscale") and not snapshot.info.no_leader_for_ms:
-        with suppress(OrchError), rpc_errors("read the usage"):  # an explanation is needed most when the leader fails
+        # Ignore errors, because an explanation is needed most when the leader has failed.
+        with suppress(OrchError), rpc_errors("read the usage"):
             response = await connection.control.ListTraffic(ListTrafficRequest(service=service_id), timeout=_USAGE_S)
             return replace(snapshot, autoscaling=response.autoscaling)
     return snapshot
@@ -77,7 +87,10 @@ async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_i
 async def explain_reference(
     connection: Connection, read_events: _EventReader, snapshot: Snapshot, reference: str, kind: str
 ) -> Explanation:
-    """Implements `ClusterHandle.explain`."""
+    """Finds the service, task, node or stack that `reference` names, reads its events and explains its state.
+
+    This implements `ClusterHandle.explain`.
+    """
     kinds = [each for each in get_args(Kind) if kind in ("", each)]
     found = _resolve(snapshot, reference, kinds) or await _resolve_gone(read_events, reference, kinds)
     if found is None:
@@ -99,7 +112,11 @@ async def explain_reference(
 
 
 def _resolve(snapshot: Snapshot, reference: str, kinds: list[Kind]) -> tuple[Kind, str, str] | None:
-    """Returns the kind, ID and name of the object that a reference means."""
+    """Returns the kind, ID and name of the existing object that `reference` names, or None if nothing matches.
+
+    Raises:
+        InvalidArgument: several objects match.
+    """
     known: dict[tuple[Kind, str], Names] = {}
     for key, service in snapshot.services.items():
         name = service.spec.annotations.name
@@ -121,7 +138,11 @@ def _resolve(snapshot: Snapshot, reference: str, kinds: list[Kind]) -> tuple[Kin
 
 
 async def _resolve_gone(read_events: _EventReader, reference: str, kinds: list[Kind]) -> tuple[Kind, str, str] | None:
-    """Works like `_resolve` for the newest object of the past."""
+    """Looks up an object that no longer exists in the stored events, and returns its kind, ID and name.
+
+    If several objects match `reference`, the object with the most recent event is chosen. Returns None if nothing
+    matches.
+    """
     if not reference:
         return None
     keys = ("id", "service", "name") if len(reference) >= SHORTEST_PREFIX else ("service", "name")

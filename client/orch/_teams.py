@@ -1,4 +1,4 @@
-"""The handle for teams."""
+"""The `client.teams` handle, which manages teams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_rpc.errors import AlreadyExists, NotFound, rpc_errors
 
 
 class Teams:
-    """The teams, and what their services may use. Only administrators can change them."""
+    """Manages teams, with their permissions and quotas. Only administrators can make changes."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -24,7 +24,11 @@ class Teams:
             return list((await self._connection.control.ListTeams(ListTeamsRequest())).teams)
 
     async def get(self, name: str) -> TeamSummary:
-        """Returns one team. Raises `NotFound` if the caller can see none with that name."""
+        """Returns one team with its members, stacks and usage.
+
+        Raises:
+            NotFound: there is no such team, or the caller may not see it.
+        """
         for summary in await self.list():
             if summary.team.name == name:
                 return summary
@@ -42,16 +46,19 @@ class Teams:
         """Creates a team.
 
         Args:
-            name: the team's name, such as ``shop``. Its stacks are named ``shop``, ``shop-*`` and ``shop_*``.
-            edit: changes its permissions and quota in place. It runs again after a concurrent change.
-            adopt: give it the administrators' objects that have its names.
-            kept: with `adopt`, the stacks and single services that stay with the administrators.
-            force: accept privileges that make its members administrators.
+            name: the team's name, such as ``shop``. The team's stacks are then named ``shop``, ``shop-*`` and
+                ``shop_*``.
+            edit: a function that modifies the team's permissions and quota in place. It is called again after a
+                concurrent change.
+            adopt: transfer the administrators' existing objects whose names match the team's to the team.
+            kept: with `adopt`, the stacks, and the services outside stacks, that stay with the administrators.
+            force: accept privileges that effectively make the team's members administrators.
 
         Raises:
             AlreadyExists: a team has this name.
             InvalidArgument: a setting is not valid.
-            FailedPrecondition: it overlaps with another team, needs `adopt` or `force`, or a service would exceed it.
+            FailedPrecondition: the team overlaps with another team, `adopt` or `force` is needed, or a service would
+                exceed the team's permissions or quota.
         """
         return await self._save(name, edit, adopt=adopt, kept=kept, force=force, is_new=True)
 
@@ -64,7 +71,10 @@ class Teams:
         kept: Sequence[str] = (),
         force: bool = False,
     ) -> TeamChange:
-        """Changes a team. The arguments and errors are those of `create`, but a missing team raises `NotFound`."""
+        """Updates a team's permissions and quota, by calling `edit` to modify them in place.
+
+        The arguments and errors are those of `create`, except that the team must exist, or `NotFound` is raised.
+        """
         return await self._save(name, edit, adopt=adopt, kept=kept, force=force, is_new=False)
 
     async def _save(
@@ -97,11 +107,11 @@ class Teams:
         return await repeat_if_out_of_date(attempt)
 
     async def remove(self, name: str, *, force: bool = False) -> TeamChange:
-        """Removes a team, and gives its objects to the administrators.
+        """Removes a team, and transfers its objects to the administrators.
 
         Raises:
             NotFound: there is no such team.
-            FailedPrecondition: it has members, or it has stacks or services and `force` is not set.
+            FailedPrecondition: the team has members, or it has stacks or services and `force` is not set.
         """
         with rpc_errors(f"remove the team {name}"):
             return await self._connection.control.RemoveTeam(RemoveTeamRequest(name=name, force=force))

@@ -1,4 +1,4 @@
-"""Reads the history of usage that each node keeps."""
+"""Reads the time series of resource usage and of HTTP requests that each node records."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, UsageCall, UsageSeries
 from orch_support.clock import now_unix_ms
 
-#: The time that nodes have to record a step after its end.
+#: The time that nodes are given to record a step after it has ended.
 _SAMPLING_MS: Final = 1000
 
 
 @dataclass(frozen=True)
 class UsageCurve:
-    """What a node, a service's tasks on one node, or one task has used. A step without a reading has 0 memory."""
+    """The CPU, memory and disk usage over time of a node, of a service's tasks on one node, or of one task.
+
+    Each list has one value for each time step. A step without a reading has a `memory` of 0.
+    """
 
     #: The node's ID.
     node_id: str
-    #: Says whose figures these are, and has the latest reading. The lists below start at its ``first_step``.
+    #: Identifies the node, service or task, and has its latest reading. The lists below start at its ``first_step``.
     about: UsageSeries
-    #: The average number of cores in each step.
+    #: The average number of CPU cores used in each step.
     cpu: Sequence[float]
-    #: The number of cores in the busiest 10 seconds of each step.
+    #: The number of CPU cores used in the busiest 10 seconds of each step.
     cpu_peak: Sequence[float]
-    #: The peak of each step in bytes, without the cache that the kernel can reclaim.
+    #: The peak memory usage of each step in bytes, without the cache that the kernel can reclaim.
     memory: Sequence[float]
     #: For a node, the bytes in use on the disk of its state directory.
     disk: Sequence[float]
@@ -39,7 +42,7 @@ class UsageCurve:
 
 @dataclass(frozen=True)
 class Usage:
-    """The usage of nodes over a period, in steps of equal length."""
+    """The resource usage of nodes over a period, as time series with steps of equal length."""
 
     #: When the first step starts.
     since_unix_ms: int
@@ -47,13 +50,13 @@ class Usage:
     step_ms: int
     #: The number of steps.
     steps: int
-    #: The curves of whole nodes, by node ID.
+    #: The total usage of each node, by node ID.
     nodes: dict[str, UsageCurve] = field(default_factory=dict)
     #: The size of each node's disk, by node ID.
     disk_size_bytes: dict[str, int] = field(default_factory=dict)
     #: The curves of services or tasks, if they were requested.
     curves: list[UsageCurve] = field(default_factory=list)
-    #: Why nodes gave no figures, by host name. Nodes that are down are not asked.
+    #: The error of each node that returned no data, by host name. Nodes that are down are not asked.
     errors: dict[str, str] = field(default_factory=dict)
 
 
@@ -69,17 +72,20 @@ class RequestCounts:
     step_ms: int
     #: The number of requests that ended in each step.
     requests: Sequence[float]
-    #: How many of them failed.
+    #: The number of requests that failed in each step.
     failures: Sequence[float]
-    #: A histogram of response times: the number of responses in each step, by a bucket's upper bound in milliseconds.
+    #: A histogram of response times. It maps each bucket's upper bound in milliseconds to the number of responses in
+    #: that bucket in each step.
     responses: dict[float, Sequence[float]]
-    #: Why nodes gave no figures, by host name. Nodes that are down are not asked.
+    #: The error of each node that returned no data, by host name. Nodes that are down are not asked.
     errors: dict[str, str]
 
     def response_ms(self, step: int, share: float) -> float | None:
-        """Estimates the time within which a share of a step's responses began, such as 0.5 for the median.
+        """Estimates a quantile of the response times in one step, in milliseconds.
 
-        Like Prometheus, it interpolates within a bucket, and stops at the last finite bound. None without responses.
+        `share` is the quantile, such as 0.5 for the median, and a response time lasts until the response begins. As in
+        Prometheus, the estimate is interpolated within a bucket, and capped at the last finite bound. The result is
+        None if the step has no responses.
         """
         rank = share * sum(counts[step] for counts in self.responses.values())
         lower = 0.0
@@ -92,7 +98,11 @@ class RequestCounts:
 
 
 def _fit_steps(call: UsageCall, span_ms: int) -> int:
-    """Fits at most `call.steps` steps to a period that ends now. Returns until when the nodes have recorded it."""
+    """Sets the start, step length and step count of `call` to cover the last `span_ms` in at most `call.steps` steps.
+
+    Returns:
+        The time up to which the nodes have recorded data, in Unix milliseconds.
+    """
     span_ms = min(max(span_ms, 1), defaults.USAGE_COARSE_KEPT_MS)
     unit_ms = defaults.USAGE_FINE_STEP_MS if span_ms <= defaults.USAGE_FINE_KEPT_MS else defaults.USAGE_COARSE_STEP_MS
     call.step_ms = math.ceil(span_ms / (max(call.steps, 1) * unit_ms)) * unit_ms
@@ -103,7 +113,7 @@ def _fit_steps(call: UsageCall, span_ms: int) -> int:
 
 
 async def read_requests(connection: Connection, call: UsageCall, span_ms: int) -> RequestCounts:
-    """Asks the ingress nodes for a service's requests in a period that ends now, and adds them up."""
+    """Returns a service's request counts for the last `span_ms`, summed over the ingress nodes."""
     until_unix_ms = _fit_steps(call, span_ms)
     totals = [[0.0] * call.steps for _ in range(REQUEST_COLUMNS)]
     errors = {}
@@ -118,7 +128,11 @@ async def read_requests(connection: Connection, call: UsageCall, span_ms: int) -
 
 
 def _add_requests(totals: list[list[float]], result: NodeCallResult) -> None:
-    """Adds one node's columns, or raises `ValueError` with the reason why it has none."""
+    """Adds one node's request counts to `totals`, which has a list of per-step values for each counter.
+
+    Raises:
+        ValueError: the node returned an error, or its data does not fit the period.
+    """
     if result.HasField("error"):
         raise ValueError(result.error.message)
     if not result.usage.series:
@@ -135,7 +149,7 @@ def _add_requests(totals: list[list[float]], result: NodeCallResult) -> None:
 async def read_usage(
     connection: Connection, call: UsageCall, span_ms: int, node: str, among: Collection[str] | None = None
 ) -> Usage:
-    """Asks the nodes for their usage in a period that ends now."""
+    """Returns the resource usage of the last `span_ms`, from `node` or from all ready nodes."""
     _fit_steps(call, span_ms)
     usage = Usage(call.since_unix_ms, call.step_ms, call.steps)
     for response in await ask_nodes(connection, NodeCall(usage=call), "read the history of usage", node, among=among):

@@ -16,12 +16,13 @@ from orch_proto.control_pb2 import TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
 from orch_rpc.errors import Internal, OutcomeUnknown, Unavailable
 
-#: gRPC reports this instead of the manager's refusal, if that arrives before the request has been written.
+#: The error that gRPC reports instead of the manager's refusal, if the refusal arrives before the request has been
+#: written.
 _WRITE_FAILED: Final = "Internal error from Core"
 
 
 class _Interrupted(Unavailable):
-    """A transfer had begun when a node or the leader was lost."""
+    """A volume transfer was interrupted after it had begun, because a node or the leader was lost."""
 
 
 async def outputs(
@@ -31,7 +32,11 @@ async def outputs(
     on_progress: OnProgress,
     upload: BinaryIO | AsyncIterable[bytes] | None = None,
 ) -> AsyncGenerator[RelayOutput]:
-    """Runs a transfer and yields its data and results. Warnings become notices."""
+    """Runs a volume transfer on the leader, and yields its messages with data and results.
+
+    Progress goes to `on_progress`, and warnings are reported as notices. `upload` is sent once the leader is ready for
+    it.
+    """
     has_begun = False
     async with NodeStream(connection.control.TransferVolume, TransferVolumeRequest(start=start), action) as stream:
         try:
@@ -62,10 +67,15 @@ async def results(
     on_progress: OnProgress,
     upload: BinaryIO | AsyncIterable[bytes] | None = None,
 ) -> list[TransferredVolume]:
-    """Works like `outputs`, but returns only the results, and repeats a move that was interrupted."""
+    """Runs a volume transfer on the leader to its end, and returns the transferred volumes.
+
+    An interrupted evacuation, or an interrupted move to a named node, is retried once there is a leader again. The
+    arguments are those of `outputs`.
+    """
     done: list[TransferredVolume] = []
     is_drain = start.kind == start.KIND_EVACUATE
-    # The leader skips the volumes that have moved already. An import or a restore would replace newer writes.
+    # Moves are safe to retry, because the leader skips the volumes that have already moved. Retrying an import or a
+    # restore would overwrite newer writes.
     is_repeatable = is_drain or (start.kind == start.KIND_MOVE and bool(start.target))
 
     async def attempt() -> None:

@@ -1,4 +1,4 @@
-"""The handle for volumes."""
+"""The `client.volumes` handle, which manages the volumes on the nodes."""
 
 from __future__ import annotations
 
@@ -43,42 +43,45 @@ _LIST_ADVICE: Final = "`orch volume ls` lists the volumes"
 
 
 class Volumes:
-    """The volumes on the nodes. Each node has its own copy of a volume, with its own data.
+    """Manages the volumes on the cluster's nodes. Each node has its own copy of a volume, with its own data.
 
-    A `node` argument is a name or ID. If a method asks several nodes, it raises an error only if all of them fail, and
-    reports other failures as notices.
+    A `node` argument is a node's name or ID. A method that calls several nodes raises an error only if all of them
+    fail, and otherwise reports failures as notices.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def list(self, *, node: str = "", sizes: bool = False) -> builtins.list[LocalVolume]:
-        """Returns the copies on one node or on all nodes.
+        """Returns the volumes on one node or on all nodes, with one entry for each node's copy.
 
-        They include the copies on record that are not on their node's disk (``is_missing``), and without `node`
-        those on unreachable nodes (``is_unseen``).
+        The result includes copies that the cluster has on record but that are not on their node's disk
+        (``is_missing``). Without `node`, it also includes the recorded copies on unreachable nodes (``is_unseen``).
 
         Args:
-            node: only this node.
-            sizes: measure them, which takes long if they have many files.
+            node: list only this node's volumes.
+            sizes: also measure the size of each copy, which takes a long time if it has many files.
         """
         return _volumes(await self._ask(calls.VolumeListCall(sizes=sizes), node))
 
     async def recorded(self, *, node: str = "") -> builtins.list[LocalVolume]:
-        """Returns the copies with data that the cluster has on record, without asking any node."""
+        """Returns the volume copies that contain data according to the managers' records, without asking any node."""
         call = NodeCall(volume_list=calls.VolumeListCall(only_recorded=True))
         return _volumes(await ask_nodes(self._connection, call, "list the volumes", node))
 
     async def backup_policies(self) -> dict[str, BackupPolicy]:
-        """Returns how volumes are backed up, by their names, which may contain ``{{.Task.Slot}}``."""
+        """Returns the backup policy of each volume that has one, by volume name.
+
+        A name may contain the template ``{{.Task.Slot}}``.
+        """
         specs = [record.spec for record in await _Records(self._connection).list()]
         return {spec.annotations.name: spec.backup for spec in specs if spec.HasField("backup")}
 
     async def inspect(self, name: str, *, node: str = "", sizes: bool = False) -> builtins.list[LocalVolume]:
-        """Returns each node's copy of a volume, like `list`.
+        """Returns each node's copy of one volume. `node` and `sizes` have the same meaning as in `list`.
 
         Raises:
-            NotFound: no node has it.
+            NotFound: no node has the volume.
         """
         listed = _volumes(await self._ask(calls.VolumeListCall(name=name, sizes=sizes), node))
         if copies := [volume for volume in listed if volume.name == name]:
@@ -95,15 +98,16 @@ class Volumes:
         node: str = "",
         has_data: bool = True,
     ) -> LocalVolume:
-        """Creates a volume on a node unless it exists, and returns it.
+        """Creates a volume on a node unless it already exists there, and returns the volume.
 
         Args:
-            name: its name. Without one, the volume is anonymous and gets a random name.
-            driver: only ``local`` exists.
-            labels: its labels.
-            options: ``type``, ``device`` and ``o``, to mount a file system such as NFS.
-            node: the node. The default is the manager's.
-            has_data: with `node`, this copy counts as the volume's data, so tasks that mount it run there.
+            name: the volume's name. If it is empty, the volume is anonymous and gets a random name.
+            driver: the volume driver. Only ``local`` exists.
+            labels: the volume's labels.
+            options: the driver options ``type``, ``device`` and ``o``, to mount a file system such as NFS.
+            node: the node on which to create the volume. The default is the connected manager's node.
+            has_data: treat this copy as the volume's data, so that tasks that mount the volume run on `node`. It has no
+                effect without `node`.
 
         Raises:
             InvalidArgument: the name, the driver or an option is invalid.
@@ -124,12 +128,12 @@ class Volumes:
     async def prune(
         self, *, named: bool = False, only: calls.PruneFilter | None = None, node: str = ""
     ) -> builtins.list[NodeResult[calls.VolumePruneResult]]:
-        """Deletes the anonymous volumes that no task uses, with their data.
+        """Deletes the anonymous volumes that no task uses, with their data, and returns the result for each node.
 
         Args:
             named: also delete the named volumes that no service mounts.
-            only: delete only the volumes that match.
-            node: only this node.
+            only: delete only the volumes that match this filter.
+            node: prune only this node, instead of all ready nodes.
         """
         call = NodeCall(volume_prune=calls.VolumePruneCall(all=named, filter=only))
         responses = await call_nodes(self._connection, call, "remove unused volumes", node)
@@ -138,23 +142,24 @@ class Volumes:
     async def remove(
         self, name: str, *, missing_ok: bool = False, node: str = "", even_if_kept: bool = False
     ) -> builtins.list[str]:
-        """Deletes a volume and its data from one node, or from all nodes unless a task on any of them uses it.
+        """Deletes a volume and its data from one node or from all nodes.
 
-        If the volume is lost, it only gives that data up, so that its tasks start without it. Other
-        copies stay.
+        Without `node`, nothing is deleted if a task on any node uses the volume. If the volume has a lost copy, the
+        call only abandons that copy, so that the volume's tasks can start without its data, and keeps the other copies.
 
         Args:
-            name: the volume.
-            missing_ok: succeed if it does not exist.
-            node: only this node.
+            name: the volume's name.
+            missing_ok: succeed if the volume does not exist.
+            node: delete only this node's copy.
             even_if_kept: with `node`, also delete a diverged or orphaned copy, which may have the newest data.
 
         Returns:
-            The host names of the unreachable nodes. They may still have a copy.
+            The host names of the unreachable nodes, which may still have a copy.
 
         Raises:
-            NotFound: no reachable node has it.
-            FailedPrecondition: it is in use, a copy is diverged or orphaned, or a node failed to remove it.
+            NotFound: no reachable node has the volume.
+            FailedPrecondition: the volume is in use, a copy is diverged or orphaned, or a node failed to remove its
+                copy.
         """
         what = f"cannot remove the volume {name}"
         if node:
@@ -195,19 +200,21 @@ class Volumes:
     async def export(
         self, name: str, *, source: str = "", replaces: str = "", on_progress: OnProgress = None
     ) -> AsyncGenerator[bytes]:
-        """Yields the chunks of a tar archive of a volume. It is complete only if the iteration ends without an error.
+        """Exports a volume as a tar archive, and yields the archive in chunks.
 
-        A notice warns if a task can write to the volume meanwhile.
+        The archive is complete only if the iteration ends without an error. A notice warns if a task can write to the
+        volume during the export.
 
         Args:
-            name: the volume.
-            source: the node whose copy to read. Required if there are several.
-            replaces: the name of an earlier archive that you will replace with this one, once it is complete.
-            on_progress: receives the progress.
+            name: the volume's name.
+            source: the node whose copy to read. Required if the volume has several copies.
+            replaces: the name of an earlier archive that you will replace with this archive, once it is complete.
+            on_progress: called with each progress report.
 
         Raises:
-            NotFound: no node has it.
-            FailedPrecondition: it has several copies or driver options, or `replaces` is set for a copy out of use.
+            NotFound: no node has the volume.
+            FailedPrecondition: the volume has several copies or has driver options, or `replaces` is set and the copy
+                is not the one in use.
             Unavailable: the node is unreachable, or the export was interrupted.
         """
         start = VolumeTransfer(kind=VolumeTransfer.KIND_EXPORT, name=name, source=source, replaced_archive=replaces)
@@ -226,18 +233,22 @@ class Volumes:
         force: bool = False,
         on_progress: OnProgress = None,
     ) -> calls.TransferredVolume:
-        """Creates a volume from a tar archive, or replaces its content. A bad archive changes nothing.
+        """Creates a volume from a tar archive, or replaces an existing volume's content with the archive.
+
+        If the archive is invalid, nothing is changed.
 
         Args:
-            name: the volume.
-            archive: an open file or its chunks. It may be compressed.
-            node: where to put the data. The default is the volume's node, or for a new volume the manager's.
-            replaces: the node whose copy the new one replaces. Required if there are several and `node` has none.
-            force: replace existing data. The tasks that use it are stopped and started again.
-            on_progress: receives the progress.
+            name: the volume's name.
+            archive: an open tar file or its chunks. It may be compressed.
+            node: where to put the data. The default is the volume's node, or for a new volume the connected manager's
+                node.
+            replaces: the node whose copy the imported copy replaces. Required if the volume has several copies and none
+                of them is on `node`.
+            force: replace existing data. The tasks that mount the volume are stopped and started again.
+            on_progress: called with each progress report.
 
         Raises:
-            InvalidArgument: the archive is incomplete, malformed or hostile.
+            InvalidArgument: the archive is incomplete, malformed or malicious.
             FailedPrecondition: the volume is in use or not empty, and `force` is not set.
             ResourceExhausted: the node lacks disk space.
         """
@@ -247,26 +258,26 @@ class Volumes:
     async def move(
         self, name: str, node: str, *, source: str = "", force: bool = False, on_progress: OnProgress = None
     ) -> builtins.list[calls.TransferredVolume]:
-        """Stops the tasks that mount a volume, copies it to another node, and waits until they run there.
+        """Moves a volume to another node, together with the tasks that mount it.
 
-        The old copy stays.
-
-        It is repeated after an election. If it fails or is cancelled, the tasks start again automatically.
+        The call stops those tasks, copies the data, and waits until the tasks run on the new node. The old copy is
+        kept. If a change of leader interrupts the move, it is retried. If the move fails or is cancelled, the tasks
+        start again automatically.
 
         Args:
-            name: the volume. The other volumes of the tasks that mount it move with it.
-            node: the node to move it to.
-            source: the node whose copy to move. Required if there are several.
-            force: replace data that the volume has on `node`. A stale copy is replaced without it, and a
-                diverged or orphaned one never.
-            on_progress: receives the progress.
+            name: the volume's name. Any other volumes that its tasks mount are moved with it.
+            node: the node to move the volume to.
+            source: the node whose copy to move. Required if the volume has several copies.
+            force: replace data that the volume already has on `node`. A stale copy is replaced even without `force`,
+                and a diverged or orphaned copy is never replaced.
+            on_progress: called with each progress report.
 
         Returns:
-            The volumes that moved. There are none if it was already on the node.
+            The volumes that were moved. The list is empty if the volume was already on the node.
 
         Raises:
-            NotFound: no node has it.
-            FailedPrecondition: the tasks that mount it cannot run on the node, or it has several copies.
+            NotFound: no node has the volume.
+            FailedPrecondition: the tasks that mount the volume cannot run on the node, or it has several copies.
             ResourceExhausted: the node lacks disk space.
             Unavailable: a node is unreachable, or the move was interrupted.
         """
@@ -276,20 +287,22 @@ class Volumes:
     async def restore(
         self, name: str, *, at: int = 0, new_name: str = "", node: str = "", on_progress: OnProgress = None
     ) -> builtins.list[calls.TransferredVolume]:
-        """Brings a volume back from the backup target, and restarts the tasks that mount it.
+        """Restores a volume from a backup, and restarts the tasks that mount it.
 
-        The data that it replaces is kept.
+        The data that the backup replaces is kept.
 
         Args:
-            name: the volume. Those that were saved together with it are restored too, from the same moment.
-            at: use the newest backup that is not later than this second, in Unix milliseconds. 0: the newest of all.
-            new_name: fill a new volume with this name, and change no other.
-            node: where to put the data. The default is the volume's node if that is up, or one that is eligible for its
-                tasks.
-            on_progress: receives the progress.
+            name: the volume's name. Volumes that were backed up together with it are restored too, from the same point
+                in time.
+            at: use the newest backup that is not later than this time, given in Unix milliseconds and compared to the
+                second. 0 selects the newest backup.
+            new_name: restore into a new volume with this name, and leave all existing volumes unchanged.
+            node: where to put the data. The default is the volume's node if that is up, or else a node on which the
+                volume's tasks may run.
+            on_progress: called with each progress report.
 
         Returns:
-            The restored volumes. Their earlier data is in the volume ``kept_as``, or on the node ``source``.
+            The restored volumes. The previous data of each is in the volume ``kept_as``, or on the node ``source``.
 
         Raises:
             NotFound: there is no such backup.
@@ -304,7 +317,10 @@ class Volumes:
         return await results(self._connection, start, f"restore volume {name}", on_progress)
 
     async def plan_restore(self, name: str, *, at: int = 0) -> RestorePlan:
-        """Returns what `restore` would do. Only that finds a damaged backup or a lack of disk space."""
+        """Previews `restore` without changing anything, and returns what it would do.
+
+        The preview does not detect a damaged backup or a lack of disk space.
+        """
         start = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, at_unix_ms=at)
         request = TransferVolumeRequest(start=start)
         with rpc_errors(f"plan the restore of volume {name}"):
@@ -313,31 +329,34 @@ class Volumes:
     async def fail_over(
         self, name: str, *, snapshot_id: str = "", force: bool = False, on_progress: OnProgress = None
     ) -> builtins.list[calls.TransferredVolume]:
-        """Switches a volume, and the tasks that mount it, to its standby.
+        """Fails a volume over to its standby, the replica on another node, and moves the tasks that mount it there.
 
-        If its node answers, this is a move, and loses nothing.
-
-        Otherwise the writes after the standby's snapshot will be missing, which needs `snapshot_id` or `force`.
+        If the volume's node is still reachable, the failover is an ordinary move and loses no data. Otherwise, the
+        writes since the standby's last snapshot are lost, which you must accept with `snapshot_id` or `force`.
 
         Args:
-            name: the volume. The others in its snapshot switch with it.
-            snapshot_id: accept this snapshot, from `plan_failover`, and no other.
-            force: accept whichever snapshot the standby has.
-            on_progress: receives the progress.
+            name: the volume's name. The other volumes in the same snapshot fail over with it.
+            snapshot_id: accept the data loss only if the standby has this snapshot, from `plan_failover`.
+            force: accept the data loss with whichever snapshot the standby has.
+            on_progress: called with each progress report.
 
         Returns:
-            The volumes. After a loss they have a ``backup_time_unix_ms``, and the copy on ``source`` is diverged.
+            The volumes that failed over. If writes were lost, each has a ``backup_time_unix_ms``, and its old copy on
+                the node ``source`` is marked as diverged.
 
         Raises:
             NotFound: there is no such volume.
-            FailedPrecondition: it has no standby on a node that is up, or the loss was not accepted.
+            FailedPrecondition: the volume has no standby on a node that is up, or the data loss was not accepted.
             Unavailable: the failover was interrupted.
         """
         start = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name, snapshot_id=snapshot_id, force=force)
         return await results(self._connection, start, f"fail over volume {name}", on_progress)
 
     async def plan_failover(self, name: str) -> RestorePlan:
-        """Returns what `fail_over` would do. It has a ``snapshot_id`` if writes may be lost."""
+        """Previews `fail_over` without changing anything, and returns what it would do.
+
+        The plan has a ``snapshot_id`` if writes may be lost.
+        """
         request = TransferVolumeRequest(start=VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name))
         with rpc_errors(f"plan the failover of volume {name}"):
             return await self._connection.control.PlanRestore(request, timeout=TARGET_TIMEOUT_S)
@@ -346,7 +365,11 @@ class Volumes:
         return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)
 
     async def _remove_copy(self, name: str, node: str, *, names_copy: bool = False) -> bool:
-        """Removes a node's copy, and returns whether it had one."""
+        """Deletes one node's copy of a volume, and returns whether the node had a copy.
+
+        `names_copy` states that the user has selected this very copy, which permits deleting a diverged or orphaned
+        copy.
+        """
         call = NodeCall(volume_remove=calls.VolumeRemoveCall(name=name, names_copy=names_copy))
         action = f"remove the volume {name}"
         (response,) = await ask_nodes(self._connection, call, action, node)
@@ -355,14 +378,15 @@ class Volumes:
             name_of_node = response.node_hostname or node
             advice = f"repeat the command when it is back; if it is lost for good: orch node rm --force {name_of_node}"
             raise Unavailable(f"cannot {action}", f"node {name_of_node} is unreachable", advice)
-        is_absent = error.code in (NotFound.code.name, InvalidArgument.code.name)  # no volume has an invalid name
+        # An invalid name also means that there is no such volume.
+        is_absent = error.code in (NotFound.code.name, InvalidArgument.code.name)
         if error.code and not is_absent:
             raise from_call_error(error.code, error.message)
         return not error.code
 
 
 class _Records(Objects[Volume]):
-    """What the cluster stores about volumes, such as their driver options."""
+    """Accesses the `Volume` objects in the cluster's store, which record settings such as driver options."""
 
     _type = Volume
 
@@ -374,7 +398,10 @@ class _Records(Objects[Volume]):
 
 
 def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
-    """Returns the listed volumes. The manager names their nodes, because a node could claim to be another."""
+    """Returns all volumes in the nodes' list responses, each with its node's ID and host name set.
+
+    These values come from the manager's response, because a node could claim to be another node.
+    """
     for response in responses:
         for volume in response.result.volume_list.volumes:
             volume.node_id, volume.node_hostname = response.node_id, response.node_hostname

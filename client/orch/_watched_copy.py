@@ -1,7 +1,8 @@
 """Keeps a local copy of selected objects up to date from the manager's watch stream.
 
-A stream sends a snapshot and then every change, and cannot be resumed. So after a lost connection the copy loads a new
-snapshot, and reports what that lacks as removed. Its user only ever sees changes, and never half a snapshot.
+A watch stream sends a snapshot and then every change, and cannot be resumed. After a lost connection, the copy
+therefore loads a new snapshot, and reports the objects that are missing from it as removed. Callers only ever see
+changes, and never a partial snapshot.
 """
 
 from __future__ import annotations
@@ -21,21 +22,22 @@ _TEMPORARY_ERRORS: Final = (Unavailable, OutcomeUnknown, OutOfDate, ResourceExha
 
 
 class WatchedChange(NamedTuple):
-    """A new version of an object in a `WatchedCopy`, or its removal."""
+    """One change to a `WatchedCopy`: an object was added, updated or removed."""
 
-    #: Such as ``service`` or ``task``.
+    #: The kind of object, such as ``service`` or ``task``.
     kind: str
     #: The object. After a removal, this is its last known version.
     item: Any
-    #: Whether it has left the copy.
+    #: Whether the object was removed from the copy.
     is_removed: bool
 
 
 class WatchedCopy:
-    """A local copy of objects. Get one from `ClusterHandle.watched_copy`, and enter it with ``async with``.
+    """A local cache of cluster objects that a watch keeps up to date, like an informer in Kubernetes.
 
-    It changes only during `load` and `next_changes`. Cancelling them, as a timeout does, loses no change.
-    Only one asyncio task may call them at a time.
+    Get an instance from `ClusterHandle.watched_copy`, and enter it with ``async with``. The cache changes only during
+    calls to `load` and `next_changes`. Cancelling these calls, as a timeout does, loses no change. Only one asyncio
+    task may call them at a time.
     """
 
     def __init__(self, connection: Connection, request: WatchRequest, action: str, *, gives_up: bool = True) -> None:
@@ -43,15 +45,18 @@ class WatchedCopy:
         self._request = request
         self._action = action
         self._gives_up = gives_up
-        #: Reads one stream. It is a task of its own, because cancelling a read would end the stream.
+        #: The task that reads the current watch stream. It is a separate task because cancelling a read would end the
+        #: stream.
         self._reader: asyncio.Task[None] | None = None
-        #: From the reader: a whole snapshot, then the changes of each event, and last the error that ended the stream.
+        #: What the reader has received: first a whole snapshot, then the changes of each event, and finally the error
+        #: that ended the stream.
         self._received: asyncio.Queue[list[WatchedChange] | Exception] = asyncio.Queue(1)
-        #: The objects by kind and ID. They stay as they were during an outage.
+        #: The objects, by kind and then by ID. During an outage, they keep their last known state.
         self.objects: dict[str, dict[str, Any]] = defaultdict(dict)
-        #: False before the first snapshot, and from the end of a stream until the next snapshot.
+        #: Whether the copy is following the cluster. It is False before the first snapshot, and from the end of a
+        #: stream until the next snapshot.
         self.is_live = False
-        #: Set while it reconnects. Its ``cause`` is the error.
+        #: The current outage while the copy is reconnecting, and otherwise None. Its ``cause`` is the error.
         self.outage: Outage | None = None
 
     async def __aenter__(self) -> Self:
@@ -63,16 +68,21 @@ class WatchedCopy:
             await asyncio.wait([self._reader])
 
     async def load(self) -> list[WatchedChange]:
-        """Takes the place of the first `next_changes`, but raises `Unavailable` instead of waiting for a manager."""
+        """Loads the initial snapshot, and returns its objects as changes.
+
+        Use it instead of the first `next_changes` to get `Unavailable` if no manager answers, rather than waiting for a
+        manager.
+        """
         return await self._receive()
 
     async def next_changes(self) -> list[WatchedChange]:
-        """Waits for changes, applies them and returns them. A snapshot counts as a change of every object.
+        """Waits for the next changes, applies them to `objects` and returns them.
 
-        It returns an empty list when contact is lost, and after each failed attempt to reconnect.
+        A new snapshot counts as a change of every object. The list is empty when contact with the manager is lost, and
+        after each failed attempt to reconnect.
 
         Raises:
-            OrchError: the manager rejected the watch, or reconnecting was given up.
+            OrchError: the manager rejected the watch, or the client has given up reconnecting.
         """
         if self.outage is not None and self._reader is None:
             await self.outage.pause()
@@ -106,7 +116,10 @@ class WatchedCopy:
         return changes
 
     def _missing_from(self, snapshot: list[WatchedChange]) -> list[WatchedChange]:
-        """Returns the removals that happened while there was no stream."""
+        """Returns a removal for each cached object that is missing from a new snapshot.
+
+        These objects were removed while the watch was disconnected.
+        """
         present = {(change.kind, change.item.id) for change in snapshot}
         return [
             WatchedChange(kind, item, is_removed=True)

@@ -1,4 +1,7 @@
-"""Repeats a run that has ended through no fault of its Dockerfile. The steps that it has finished are cached."""
+"""Retries a build run that failed for a reason other than its Dockerfile, such as a lost connection.
+
+A run builds one platform on one node. The node caches the steps that an earlier attempt has finished.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,11 @@ _LOSSES_MAX: Final = 2
 
 
 async def run_to_end(run: Build, source: BuildSource, transport: Transport, progress: JoinedProgress) -> BuildResult:
-    """Builds one platform on one node, and raises the errors of `Images.build`."""
+    """Builds one platform on one node, with retries, and returns the result.
+
+    The build starts again if the node needs the whole build context instead of a part, and up to `_LOSSES_MAX` times if
+    the connection to the node is lost. Raises the same errors as `Images.build`.
+    """
     whole = False
     losses = 0
     while True:
@@ -28,18 +35,23 @@ async def run_to_end(run: Build, source: BuildSource, transport: Transport, prog
             whole = True
             await progress.start_again("the node needs the whole context")
         except (OutcomeUnknown, Unavailable) as error:
-            # After a loss, the next attempt may still meet the former leader.
+            # Only a broken relay starts the retries. After that, these errors are retried too, because the next attempt
+            # may still reach the former leader.
             if not losses and not isinstance(error, RelayLost):
                 raise
             losses += 1
-            is_upload = request.get("archive") and not request["url"]  # which can be read only once
+            # An uploaded archive can be read only once, so the build cannot be retried.
+            is_upload = request.get("archive") and not request["url"]
             if is_upload or losses > _LOSSES_MAX:
                 raise
             await progress.start_again("the connection to the node was lost")
 
 
 class JoinedProgress:
-    """Joins the events of a build's runs and attempts, each of which numbers its steps from 1."""
+    """Merges the progress events of a build's runs (one per platform) and retries into a single sequence.
+
+    Each attempt numbers its steps from 1, so this class renumbers them before it calls the caller's `on_event`.
+    """
 
     def __init__(self, on_event: OnEvent) -> None:
         self._on_event = on_event
@@ -50,11 +62,11 @@ class JoinedProgress:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether anyone receives the events."""
+        """Whether the caller has passed a callback for progress events."""
         return self._on_event is not None
 
     async def start_again(self, why: str) -> None:
-        """Ends the steps that still run, and says that another attempt follows."""
+        """Reports the running steps as interrupted, and announces that the build is retried because of `why`."""
         for step in sorted(self._running):
             await report(self._on_event, BuildEvent(BuildEventKind.OUTPUT, step, "interrupted"))
             await report(self._on_event, BuildEvent(BuildEventKind.DONE, step, ""))
@@ -63,16 +75,16 @@ class JoinedProgress:
         await self.say(BuildEventKind.NOTE, f"building again, because {why}")
 
     def start_run(self, platform: str) -> None:
-        """Puts the platform in the names of the following steps."""
+        """Begins the run for another platform, whose name is added to the titles of the following steps."""
         self._platform = platform
         self._earlier_steps = self._last_step
 
     async def say(self, kind: BuildEventKind, text: str) -> None:
-        """Shows a text that belongs to no step."""
+        """Reports a note or a warning that belongs to the whole build rather than to a step."""
         await self.show(BuildEvent(kind, 0, text))
 
     async def show(self, event: BuildEvent) -> None:
-        """Shows an event of the builder."""
+        """Passes a builder's event to the callback, with its step renumbered and the platform in the step's title."""
         if event.step:
             event = replace(event, step=event.step + self._earlier_steps)
             self._last_step = max(self._last_step, event.step)

@@ -28,7 +28,10 @@ _STOP_POLL_S = 0.05
 
 @contextmanager
 def local_inputs(build: Build, stop: threading.Event | None = None) -> Iterator[Build]:
-    """Yields a copy of the build that names only absolute directories and agent sockets. Removes them afterwards.
+    """Yields a copy of the build in which contexts are absolute directories and SSH agents are socket paths.
+
+    Git URLs are checked out into temporary directories, and an ``ssh-agent`` is started for each private key file. On
+    exit, the checkouts are deleted and those agents are stopped.
 
     Raises:
         InvalidArgument: a repository cannot be fetched, or a key cannot be loaded.
@@ -63,7 +66,7 @@ def local_inputs(build: Build, stop: threading.Event | None = None) -> Iterator[
 def _run(
     stop: threading.Event, command: list[str], *, timeout: float, **options: Any
 ) -> subprocess.CompletedProcess[bytes]:
-    """Works like `subprocess.run`, but kills the program and raises `Cancelled` once `stop` is set."""
+    """Runs a command as `subprocess.run` does, but kills it and raises `Cancelled` as soon as `stop` is set."""
     deadline_s = time.monotonic() + timeout
     with subprocess.Popen(command, **options) as process:
         while not stop.is_set() and time.monotonic() < deadline_s:
@@ -83,7 +86,11 @@ def _temporary_directory(cleanup: ExitStack) -> Path:
 def _fetch(
     url: str, target: Path, files: tuple[str, ...], check_out: Callable[[git_checkout.GitSource, Path], None]
 ) -> str:
-    """Checks out a context that must contain ``files``, and returns its directory."""
+    """Checks out a Git URL into `target`, and returns the directory that is the build context.
+
+    Raises:
+        InvalidArgument: the checkout failed, or the directory or one of `files` is missing from the repository.
+    """
     what = f"cannot build from {git_checkout.without_credentials(url)}"
     try:
         source = git_checkout.parse(f"https://{url}" if url.startswith("github.com/") else url)
@@ -95,7 +102,7 @@ def _fetch(
     directory = target / source.directory
     ignore_files = filter(Path.exists, (directory / f"{name}{IGNORE_FILE}" for name in ("", "Dockerfile", *files)))
     for path in (directory, *(directory / name for name in files), *ignore_files):
-        # A symbolic link in the repository must not expose the client's files.
+        # A symlink that points outside the repository must not expose the client's files to the build.
         if not path.exists() or not path.resolve().is_relative_to(target):
             why = f"{path.relative_to(target)} is not in the repository"
             raise InvalidArgument(what, why, "check the directory in URL#REF:DIRECTORY and the name of the Dockerfile")
@@ -103,10 +110,12 @@ def _fetch(
 
 
 def _agent_path(name: str, path: str) -> str:
-    """Returns the agent socket or key file for an entry of `Build.agents`.
+    """Validates an ``--ssh NAME=PATH`` entry of a build, and returns the path of its agent socket or key file.
+
+    An empty path means ``$SSH_AUTH_SOCK``.
 
     Raises:
-        InvalidArgument: the entry does not lead to an agent or a private key.
+        InvalidArgument: the path is neither a socket nor a private key, or the client runs on Windows.
     """
     what = f"--ssh {name}={path}" if path else f"--ssh {name}"
     if sys.platform == "win32":
@@ -124,7 +133,10 @@ def _agent_path(name: str, path: str) -> str:
 
 
 def _start_agent(key: str, cleanup: ExitStack, run: git_checkout.Run) -> str:
-    """Starts an SSH agent that holds one key, and returns its socket."""
+    """Starts an ``ssh-agent``, loads the private key file `key` into it and returns the path of its socket.
+
+    The agent runs until `cleanup` is closed.
+    """
     socket = str(_temporary_directory(cleanup) / "agent")
     what, hint = f"cannot load the SSH key {key}", "load it with ssh-add, and omit the path"
     try:

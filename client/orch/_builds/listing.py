@@ -1,4 +1,7 @@
-"""Lists a build context, so that the node requests only the files that it lacks. `BuildListing` has the format."""
+"""Lists the files of a build context, so that the node can request only those that it has not cached.
+
+`BuildListing` describes the format of the entries.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,17 @@ from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX, IGNORE_BYT
 from orch_rpc.errors import Cancelled, InvalidArgument
 
 Entry = list[str | int]
-#: The path and status of each directory, outermost first.
+#: The path and `stat` result of each parent directory of an entry, outermost first.
 _Parents = tuple[tuple[str, os.stat_result], ...]
 
 IGNORE_FILE = ".dockerignore"
 
 
 def read_bytes(path: str, limit: int, advice: str) -> bytes:
-    """Reads a file of at most ``limit`` bytes.
+    """Returns the content of a file that must not be larger than `limit` bytes.
 
     Raises:
-        InvalidArgument: the file is unreadable or too large.
+        InvalidArgument: the file is unreadable, in which case the error includes `advice`, or it is too large.
     """
     try:
         with open(path, "rb") as stream:
@@ -37,7 +40,9 @@ def read_bytes(path: str, limit: int, advice: str) -> bytes:
 
 
 def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
-    """Reads ``<dockerfile>.dockerignore``, or else the context's ``.dockerignore``. Returns None if neither exists.
+    """Returns a build context's ignore rules, or None if it has no ignore file.
+
+    ``<dockerfile>.dockerignore`` takes precedence over the ``.dockerignore`` in `directory`.
 
     Raises:
         InvalidArgument: the file cannot be read, or a pattern is malformed.
@@ -56,9 +61,9 @@ def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
 def list_directory(
     directory: str, rules: IgnoreRules | None, used: Container[str] | None = None, stop: threading.Event | None = None
 ) -> list[Entry]:
-    """Lists a directory tree in a deterministic order, with each directory before its contents.
+    """Lists a build context as `BuildListing` entries, in a deterministic order with directories before their contents.
 
-    If `used` is given, only those paths are listed.
+    Paths that `rules` ignore are left out. If `used` is given, only the paths in it are listed.
 
     Raises:
         InvalidArgument: the directory cannot be read, or exceeds the limits of a build context.
@@ -70,7 +75,8 @@ def list_directory(
     try:
         for path, status, target in _walk(directory, rules, used, stop):
             mode, changed_ns = status.st_mode, status.st_ctime_ns
-            if sys.platform == "win32":  # As in Docker, all files are executable. st_ctime is the creation there.
+            # As in Docker, all files from Windows are executable. On Windows, st_ctime is the creation time.
+            if sys.platform == "win32":
                 mode = mode & ~0o022 | 0o111
                 changed_ns = max(changed_ns, status.st_mtime_ns)
             entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
@@ -93,8 +99,12 @@ def list_directory(
 def _walk(
     directory: str, rules: IgnoreRules | None, used: Container[str] | None, stop: threading.Event | None
 ) -> Iterator[tuple[str, os.stat_result, str]]:
-    """Yields the path, status and link target of each entry to send. Skips sockets, pipes and devices."""
-    #: A stack of directories to scan, each with its ignored parents, which a negated pattern may include again.
+    """Walks a build context, and yields the relative path, `stat` result and symlink target of each entry.
+
+    It skips sockets, pipes and devices, paths that `rules` ignore, and paths that are not in `used`.
+    """
+    #: A stack of directories to scan, each with its ignored parent directories. Those parents are listed after all if a
+    #: negated pattern includes an entry below them.
     pending: list[tuple[str, _Parents]] = [("", ())]
     listed_parents = set()
     has_exceptions = rules is not None and rules.has_exceptions

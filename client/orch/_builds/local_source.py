@@ -1,4 +1,4 @@
-"""The build source that reads this machine."""
+"""A `BuildSource` that supplies a build with the files, secrets, SSH agents and logins of the client's machine."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ from orch_proto.node_pb2 import RegistryLogin
 from orch_rpc.errors import InvalidArgument
 
 _T = TypeVar("_T")
-#: Windows lacks the first of these options, and only Windows has the second.
+#: Windows lacks O_NOFOLLOW, and only Windows has O_BINARY.
 _READ_FLAGS = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _BATCH_CHUNKS = 1024
 
 
 @asynccontextmanager
 async def local_source(build: Build, *, with_logins: bool = False) -> AsyncIterator[_LocalSource]:
-    """Yields the source for the paths, Git URLs, secrets and agents that a build names.
+    """Yields a `BuildSource` that serves a build's directories, Git URLs, secrets and SSH agents from this machine.
 
-    With `with_logins`, it also has this user's logins for the registries to which the build writes.
+    With `with_logins`, the source also supplies the local user's logins for the registries to which the build pushes
+    its image or its cache.
 
     Raises:
         InvalidArgument: a secret is missing, a repository cannot be fetched, or a key cannot be loaded.
@@ -44,20 +45,25 @@ async def local_source(build: Build, *, with_logins: bool = False) -> AsyncItera
 def _push_logins(build: Build) -> dict[str, RegistryLogin]:
     logins = {}
     for registry in set(map(registry_of, (*build.pushed_names, *build.cache_to))):
-        with suppress(InvalidArgument):  # a cache must not fail the build, and the node says that it has no login
+        # An unreadable login for a cache's registry must not fail the build. The node reports a missing login.
+        with suppress(InvalidArgument):
             if login := local_login(registry):
                 logins[registry] = login
     return logins
 
 
 def require_secrets(build: Build) -> None:
-    """Raises `InvalidArgument` if the stack file names a secret for the build whose content is unavailable."""
+    """Checks that the content of every build secret in the stack file is available, or raises `InvalidArgument`."""
     if build.secret_problems:
         raise InvalidArgument(f"cannot build {build.image}", "\n".join(build.secret_problems))
 
 
 async def _in_thread(work: Callable[[threading.Event], _T]) -> _T:
-    """Runs blocking work. Cancelling sets the event that the work gets, and waits for it to end."""
+    """Runs a blocking function in a thread, and returns its result.
+
+    If the caller is cancelled, the event that was passed to `work` is set, and the cancellation waits until `work` has
+    returned.
+    """
     stop = threading.Event()
     running = asyncio.get_running_loop().run_in_executor(None, work, stop)
     try:
@@ -121,7 +127,7 @@ class _LocalSource(BuildSource):
         reader, writer = await asyncio.open_unix_connection(self._build.agents[name])
 
         async def send() -> None:
-            with suppress(OSError):  # the agent has exited, which ends its answers too
+            with suppress(OSError):  # The SSH agent has exited, which also ends the read loop below.
                 async for data in requests:
                     writer.write(data)
                     await writer.drain()
@@ -152,7 +158,10 @@ def _chunks(paths: Sequence[str]) -> Generator[bytes]:
 
 
 def _next_batch(chunks: Generator[bytes]) -> list[bytes]:
-    """Reads several chunks, because a change of threads takes longer than reading a small file."""
+    """Returns the next batch of file chunks, or an empty list at the end.
+
+    Chunks are read in batches because switching threads takes longer than reading a small file.
+    """
     batch = []
     size_bytes = 0
     for chunk in chunks:
@@ -164,7 +173,10 @@ def _next_batch(chunks: Generator[bytes]) -> list[bytes]:
 
 
 def _cache_owner() -> str:
-    """Returns the per-user secret that keys the node's cache of build contexts. An empty string disables the cache."""
+    """Returns the user's random secret under which nodes cache build contexts, and creates it on first use.
+
+    If the secret cannot be read or created, the result is an empty string, which disables the cache.
+    """
     base = os.environ.get("XDG_CACHE_HOME", "") or os.path.join(os.path.expanduser("~"), ".cache")
     path = os.path.join(base, "orch", "builder-id")
     try:

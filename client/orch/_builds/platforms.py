@@ -1,4 +1,7 @@
-"""Splits a build that pushes into runs, one for each platform, and chooses their nodes. See decision 106."""
+"""Splits a build that pushes to a registry into runs, one for each platform, and chooses a node for each run.
+
+The *default node* is the node that builds when none is chosen. See decision 106.
+"""
 
 from __future__ import annotations
 
@@ -27,19 +30,23 @@ from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown
 async def build_and_push(
     connection: Connection, build: Build, source: BuildSource, node: str, on_event: OnEvent
 ) -> BuildResult:
-    """Runs a build that pushes its image or a cache. If `node` is set, it builds all platforms."""
+    """Builds an image and pushes it or its build cache to a registry, with one run for each platform.
+
+    If `node` is set, that node builds all platforms. Otherwise, each platform is built on a node of its architecture if
+    possible.
+    """
     what = f"cannot push {build.image or 'the image'}"
     if build.push and not build.names:
         raise InvalidArgument(what, "it has no name", "name it with --tag REGISTRY/NAME:TAG")
-    # An image that is not pushed has one run, on the node where its user looks for it.
+    # If only the cache is pushed, there is a single run, on the node where the user expects to find the image.
     platforms: Sequence[ImagePlatform | None] = [None]
     if build.push and build.platforms:
         platforms = _distinct_platforms(build)
     is_placed = any(platforms) and not node
-    # The names that a team may assign on a node are not those of a registry.
+    # A team's pushed image gets no local names, because a team may not assign a registry's names on a node.
     is_teams_push = build.push and bool(await connection.team())
     is_only_in_registry = is_placed or len(platforms) > 1 or is_teams_push
-    # A base that is given by its ID is on the usual node, and no other can pull it.
+    # A base image that is given by its ID exists on the default node, and no other node can pull it.
     has_local_base = any(value.startswith(f"{IMAGE}sha256:") for value in build.named.values())
     nodes = await _usable_nodes(connection) if is_placed and not has_local_base else []
     progress = JoinedProgress(on_event)
@@ -61,7 +68,10 @@ async def build_and_push(
 
 
 async def _remove_stale_name(connection: Connection, name: str, progress: JoinedProgress) -> None:
-    """Takes a pushed name from the nodes' older images, which a deploy would prefer to the registry's."""
+    """Untags `name` on all nodes after it has been pushed, and reports a warning for each node where that fails.
+
+    Otherwise, a deploy would prefer a node's older image with that name to the new image in the registry.
+    """
     call = NodeCall(image_remove=ImageRemoveCall(reference=tagged_name(name), keep_image=True))
     try:
         responses = await ask_nodes(connection, call, f"remove the name {name}")
@@ -79,7 +89,11 @@ async def _remove_stale_name(connection: Connection, name: str, progress: Joined
 
 
 async def without_unwritable_caches(connection: Connection, build: Build, on_event: OnEvent) -> Build:
-    """Drops `Build.cache_to` with a warning if no leader can relay the build, so that the local builder runs it."""
+    """Returns the build unchanged if the cluster's leader is reachable, and otherwise without its `Build.cache_to`.
+
+    Exporting a cache requires a leader to relay the build. Without the export, the local builder can still run the
+    build. Each dropped cache is reported as a warning.
+    """
     try:
         await ClusterHandle(connection).get()
     except (OutcomeUnknown, Unavailable) as error:
@@ -91,7 +105,11 @@ async def without_unwritable_caches(connection: Connection, build: Build, on_eve
 
 
 def choose_node(nodes: Sequence[Node], platform: ImagePlatform) -> Node | None:
-    """Returns the first node with a platform's architecture, or else the first that runs its 32-bit programs."""
+    """Returns the node that should build a platform, or None if no node can run that platform.
+
+    This is the first node with the same architecture, or else the first 64-bit node that can run the platform's 32-bit
+    executables.
+    """
     fallback = None
     for node in nodes:
         described = node.description.platform
@@ -104,7 +122,11 @@ def choose_node(nodes: Sequence[Node], platform: ImagePlatform) -> Node | None:
 
 
 async def _usable_nodes(connection: Connection) -> list[Node]:
-    """Returns the nodes that accept work: the usual one, and then the others in an order that finds caches again."""
+    """Returns the nodes that can run a build: ready, neither paused nor drained, and without problems.
+
+    The default node comes first. The rest are sorted by hostname, so that repeated builds choose the same node and
+    reuse its cache.
+    """
     nodes = [
         node
         for node in await Objects(connection, Node).list()
@@ -112,7 +134,7 @@ async def _usable_nodes(connection: Connection) -> list[Node]:
         and node.spec.availability not in (NODE_AVAILABILITY_PAUSE, NODE_AVAILABILITY_DRAIN)
         and not node.description.problems
     ]
-    # A worker's socket lists only that node, and knows nothing about the cluster.
+    # A worker's socket lists only its own node and cannot serve the cluster's info, so skip that call for one node.
     usual_id = (await ClusterHandle(connection).info()).node_id if len(nodes) > 1 else ""
     return sorted(nodes, key=lambda node: (node.id != usual_id, node.description.hostname, node.id))
 

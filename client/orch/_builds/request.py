@@ -1,4 +1,4 @@
-"""Encodes a build request for the node."""
+"""Encodes a build as the JSON request that the builder on a node receives."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from orch_rpc.errors import InvalidArgument
 
 
 async def encode_request(spec: Build, source: BuildSource, *, progress: bool, whole: bool = False) -> dict[str, Any]:
-    """Returns the JSON request for one run, with the listings of its contexts.
+    """Returns the JSON request for building one platform, including the file listing of each build context.
 
-    They have only the paths that the Dockerfile reads, unless `whole` is set.
+    The listings contain only the paths that the Dockerfile reads, unless `whole` is set. `progress` asks the builder to
+    send progress events.
 
     Raises:
-        InvalidArgument: the source cannot supply an input, or an option is a string instead of a list.
+        InvalidArgument: the source cannot supply an input, an option is a string instead of a list, or `spec` has
+            several platforms.
     """
     require_lists(tags=spec.tags, no_cache_stages=spec.no_cache_stages, cache_from=spec.cache_from, allow=spec.allow)
     require_lists(platforms=spec.platforms, cache_to=spec.cache_to)
@@ -45,14 +47,16 @@ async def encode_request(spec: Build, source: BuildSource, *, progress: bool, wh
         owner = listing.owner
         if paths is not None:
             request["is_partial"] = True
-            owner = owner and f"{owner}\0{file}"  # or the Dockerfiles of one directory would evict each other's files
+            # Cache per Dockerfile. Otherwise, the Dockerfiles in one directory would evict each other's files.
+            owner = owner and f"{owner}\0{file}"
         return {"folder": listing.directory, "owner": owner, "entries": listing.entries}
 
     if listing := await listing_of(""):
         request["context"] = listing
     else:
         request |= {"archive": True, "url": spec.context}
-        whole = whole or not spec.context  # an upload cannot be repeated if the node needs more
+        # An uploaded archive cannot be sent again if the node needs more files, so list the named contexts in full.
+        whole = whole or not spec.context
     for name, value in spec.named.items():
         if value.startswith(IMAGE):
             request.setdefault("images", {})[name] = value.removeprefix(IMAGE)

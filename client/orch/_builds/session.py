@@ -20,28 +20,31 @@ from orch_proto import defaults
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, from_call_error
 from orch_support.cancellation import first_error_group
 
-#: Receives the progress. If it returns an awaitable, the build waits for that.
+#: A callback for the progress events of a build. If it returns an awaitable, the build waits for the awaitable.
 OnEvent = Callable[[BuildEvent], object] | None
 
 
 class WholeContextNeeded(FailedPrecondition):
-    """The node cannot build with only the paths that the Dockerfile reads."""
+    """The node needs the whole build context, but the request listed only the paths that the Dockerfile reads."""
 
 
 async def report(on_event: OnEvent, event: BuildEvent) -> None:
-    """Passes an event on, and waits if its receiver asks for that."""
+    """Calls `on_event` with a build event, if there is a callback, and awaits the result if it is awaitable."""
     handled = on_event(event) if on_event else None
     if inspect.isawaitable(handled):
         await handled
 
 
 class ClientSession:
-    """The client's end of one run.
+    """The client's side of the build protocol, for building one platform on one node.
+
+    The session sends the request, uploads the files that the node asks for, answers the node's requests for secrets,
+    logins and SSH agents, and receives the progress and the result.
 
     Args:
-        request: the result of `encode_request`. The session takes the listings out of it once they are sent.
-        source: supplies what the node asks for.
-        on_event: receives the progress.
+        request: the result of `encode_request`. The session removes the listings from it once they are sent.
+        source: supplies the files and credentials that the node asks for.
+        on_event: called with each progress event.
         logins: the only registries whose logins the node may get, or None for all.
     """
 
@@ -53,23 +56,26 @@ class ClientSession:
         self._source = source
         self._on_event = on_event
         self._what = f"cannot build {next(iter(request['names'] or request.get('push', ())), 'the image')}"
-        #: The entries of each context that the node has yet to ask for, or None for an archive.
+        #: The listing of each context whose files the node has not requested yet, by the context's name. The value is
+        #: None for a context that is sent as an archive.
         self._unsent = {name: listing["entries"] for name, listing in request.get("folders", {}).items()}
         self._unsent[""] = request.get("context", {}).get("entries")
         self._writing = asyncio.Lock()
         self._write: Callable[[bytes], Awaitable[None]]
 
     async def run(self, read: Callable[[], Awaitable[bytes]], write: Callable[[bytes], Awaitable[None]]) -> BuildResult:
-        """Builds over a connection to a builder, and raises the errors of `Images.build`.
+        """Runs the build over a connection to a builder, and returns the result.
+
+        It raises the same errors as `Images.build`.
 
         Args:
-            read: returns the next bytes, or none at the end.
-            write: sends bytes, or raises `ConnectionError`.
+            read: returns the next bytes from the builder, or empty bytes at the end of the stream.
+            write: sends bytes to the builder, or raises `ConnectionError`.
         """
         self._write = write
         try:
             async with first_error_group() as group:
-                # Frames are read during an upload, because the builder may stop reading and say why.
+                # Keep reading frames during an upload, because the builder may stop reading and send an error.
                 needs: asyncio.Queue[tuple[str, list[int] | None]] = asyncio.Queue(len(self._unsent))
                 uploading = group.create_task(self._upload(needs))
                 agents = SshAgentProxy(self._source, self._send, group)
@@ -108,12 +114,13 @@ class ClientSession:
 
     async def _send(self, frames: bytes) -> None:
         async with self._writing:
-            with suppress(ConnectionError):  # what the builder has sent says why
+            # The frames that the builder sent before it closed the connection explain why.
+            with suppress(ConnectionError):
                 await self._write(frames)
 
     async def _upload(self, needs: asyncio.Queue[tuple[str, list[int] | None]]) -> None:
         await self._send(protocol.frame(protocol.REQUEST, protocol.encode_json(self._request)))
-        for listings in ("context", "folders"):  # they can be large, and a build can take hours
+        for listings in ("context", "folders"):  # Free the listings: they can be large, and a build can take hours.
             self._request.pop(listings, None)
         while True:
             context, positions = await needs.get()
@@ -127,7 +134,10 @@ class ClientSession:
             await self._send(protocol.frame(protocol.LAST))
 
     async def _send_files(self, chunks: AsyncGenerator[bytes]) -> None:
-        """Fills each write up to the size of a relay's message. A larger one would take a second message."""
+        """Sends the content of files to the node, batching the frames into writes of up to one relay message.
+
+        A larger write would be split into two messages.
+        """
         frames: list[bytes] = []
         size_bytes = 0
         async with aclosing(chunks):
@@ -141,7 +151,13 @@ class ClientSession:
         await self._send(b"".join(frames))
 
     def _requested_files(self, need: object) -> tuple[str, list[int] | None]:
-        """Returns the context and the positions that the node requests. Only listed regular files are sent."""
+        """Validates the node's request for files, and returns the context's name and the files' positions.
+
+        The positions are indexes into the context's listing, or None for a context that is sent as an archive.
+
+        Raises:
+            SessionBroken: the node has asked for anything but listed regular files, or for the same context twice.
+        """
         match need:
             case [str(context), list(positions)] if context in self._unsent:
                 entries = self._unsent.pop(context)
@@ -170,7 +186,7 @@ class ClientSession:
                 return WholeContextNeeded(self._what)
             case {"code": str(code), "message": str(message)}:
                 error = from_call_error(code, message)
-                # Clients of the classic builder compare the whole message.
+                # Add no prefix for clients of Docker's classic builder, because they compare the whole message.
                 return error if self._request.get("classic") else type(error)(self._what, message)
         raise SessionBroken("the node sent an invalid failure")
 
@@ -196,7 +212,10 @@ def _parse_result(result: object) -> BuildResult:
 
 
 def _parse_digest(found: object) -> str:
-    """Validates an ID or digest. Scripts pass it on to other commands, through --iidfile or standard output."""
+    """Returns an image ID or digest from the node, or raises `SessionBroken` if it is malformed.
+
+    The check matters because scripts pass the value on to other commands, through --iidfile or standard output.
+    """
     if isinstance(found, str) and found.startswith("sha256:") and found.isascii() and found[7:].isalnum():
         return found
     raise SessionBroken("the node sent an invalid image ID")

@@ -11,17 +11,18 @@ from orch_model.builds import session as protocol
 from orch_model.builds.session import AGENT_CONNECTIONS_MAX, AGENT_NUMBER_BYTES
 from orch_support.cancellation import TaskGroup
 
-#: A step waits for the answer to each request, so only a faulty one gets this far ahead.
+#: The most requests that may be queued on one agent connection. A build step waits for the reply to each request, so
+#: only a misbehaving step reaches this limit.
 _QUEUED_REQUESTS_MAX = 8
 
 
 class SshAgentProxy:
-    """A proxy between build steps and the SSH agents of a build source.
+    """Relays the SSH agent connections of build steps on the node to the SSH agents of a `BuildSource`.
 
     Args:
-        source: has the agents.
-        send: sends frames to the node.
-        group: owns the task of each connection.
+        source: provides the SSH agents.
+        send: sends protocol frames to the node.
+        group: the task group in which each connection is forwarded.
     """
 
     def __init__(self, source: BuildSource, send: Callable[[bytes], Awaitable[None]], group: TaskGroup) -> None:
@@ -59,7 +60,7 @@ class SshAgentProxy:
             while True:
                 yield await queue.get()
 
-        with suppress(OSError):  # the step sees its connection close
+        with suppress(OSError):  # If the SSH agent fails, the build step just sees its connection close.
             if await self._source.has_agent(name):
                 async with aclosing(self._source.agent(name, requests())) as answers:
                     async for data in answers:

@@ -27,19 +27,19 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.errors import Cancelled, OrchError, OutcomeUnknown, Unavailable
 
 _OUTCOME_WAIT_S: Final = 2.0
-#: The request limit of `ImageBuildCall.bases`.
+#: The most entries that a request may have in `ImageBuildCall.bases`.
 _BASES_MAX: Final = 256
-#: Runs an encoded request on a builder.
+#: A function that runs an encoded build request on a builder and returns the result.
 Transport = Callable[[dict[str, Any], BuildSource, OnEvent], Awaitable[BuildResult]]
 
 
 class RelayLost(Unavailable):
-    """The relay of a running build has broken, as it does when the leader changes."""
+    """The manager's relay to the builder broke during a build, for example because the leader changed."""
 
 
 @contextmanager
 def local_transport(host: str | Context) -> Iterator[Transport | None]:
-    """Yields the transport to this machine's builder, or None if `host` is remote or no builder listens."""
+    """Yields a `Transport` to this machine's builder, or None if `host` is remote or no builder is listening."""
     unused = _connect_builder(host)
 
     async def run(request: dict[str, Any], source: BuildSource, on_event: OnEvent) -> BuildResult:
@@ -71,11 +71,14 @@ def _connect_builder(host: str | Context) -> socket.socket | None:
 async def run_on_socket(
     builder: socket.socket, request: dict[str, Any], source: BuildSource, on_event: OnEvent
 ) -> BuildResult:
-    """Runs a request over a non-blocking socket. Closing the socket ends the build."""
+    """Runs a build request over a non-blocking socket that is connected to a builder, and returns the result.
+
+    Closing the socket cancels the build.
+    """
     loop = asyncio.get_running_loop()
 
     async def read() -> bytes:
-        await asyncio.sleep(0)  # sock_recv does not yield while the builder keeps sending
+        await asyncio.sleep(0)  # Let other tasks run: sock_recv never suspends while the builder keeps sending.
         try:
             return await loop.sock_recv(builder, PART_BYTES)
         except ConnectionError:
@@ -87,10 +90,11 @@ async def run_on_socket(
 async def run_through_manager(
     connection: Connection, node: str | Node, request: dict[str, Any], source: BuildSource, on_event: OnEvent
 ) -> BuildResult:
-    """Runs a request on a node, by default the manager's.
+    """Runs a build request on a node through a manager's relay, and returns the result.
 
-    `node` is the name or ID that the user has given, or else a node that the client has chosen. Such a worker is not
-    trusted: it may assign no names, and gets only the logins for the registries that the request names.
+    `node` is either the name or ID that the user has given, an empty string for the manager's own node, or a `Node`
+    that the client has chosen automatically. A worker that was chosen automatically is not trusted: it may not assign
+    image names, and it gets the logins only for the registries that the request uses.
     """
     pushes = request.get("push", ())
     name = next(iter(request["names"] or pushes), "")
@@ -122,11 +126,14 @@ async def run_through_manager(
 
         async def write(data: bytes) -> None:
             await stream.accepted()
-            with suppress(Cancelled):  # the call has ended, and `read` says why
+            with suppress(Cancelled):  # The call has ended, and `read` raises the reason.
                 await stream.write(data)
 
         async def await_outcome() -> None:
-            """Hanging up before the node has ended the call would record the build as cancelled."""
+            """Waits briefly for the node to end the call, and discards any remaining output.
+
+            If the client disconnected first, the build would be recorded as cancelled.
+            """
             with suppress(OrchError, TimeoutError):
                 async with asyncio.timeout(_OUTCOME_WAIT_S):
                     while await read():
@@ -142,11 +149,12 @@ async def run_through_manager(
 
 
 async def _may_be_untrusted(connection: Connection, node: str | Node) -> bool:
-    """Returns whether a run may go to a worker that the user has not named."""
+    """Returns whether the build may run on a worker that the user has not named, and is therefore not trusted."""
     if isinstance(node, str) and node:
         return False
     if isinstance(node, Node) and node.role != NODE_ROLE_MANAGER:
         return True
-    # The manager moves a build to a node that meets the team's constraints, and does not say to which.
+    # If the team has placement constraints, the manager may move the build to any node that meets them, without telling
+    # the client which node.
     team = await connection.team()
     return bool(team and (await Teams(connection).get(team)).team.constraints)

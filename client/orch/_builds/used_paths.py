@@ -1,7 +1,8 @@
 """Finds the part of a build context that a Dockerfile reads, so that the rest is not sent to the node.
 
-BuildKit also transfers only the paths that a build uses. This is what makes a large directory usable as a context.
-Only literal sources select a part. Any other use of the context selects everything.
+BuildKit also transfers only the paths that a build uses, which is what makes a large directory usable as a context. The
+context is narrowed only if every source is a literal path or a simple wildcard. Any other use of the context, such as a
+source with a variable, selects the whole context.
 """
 
 from __future__ import annotations
@@ -20,21 +21,22 @@ _PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
 _INDIRECT = frozenset("$\"'\\`")
 _EVERYTHING = "."
 _URL_SCHEMES = ("http://", "https://")
-#: buildx gets them in the headers of a call.
+#: The most patterns for a partial context. The gateway sends the patterns to buildx in the headers of a call.
 _PATTERNS_MAX = 200
-#: The limit that Linux applies to one lookup; see path_resolution(7).
+#: The most symlinks that Linux follows in one lookup; see path_resolution(7).
 _LINKS_MAX = 40
 
 
 def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
-    """Returns the paths and patterns that a Dockerfile reads from a context, or None if it may read anything.
+    """Returns the paths and patterns that a Dockerfile reads from the context `name`, or None if it may read anything.
 
-    The main context has the empty name. The triggers of base images do not count, because only the node knows them.
+    The main context has the empty name. ``ONBUILD`` triggers of base images are not considered, because only the node
+    knows them.
     """
     try:
         words = [word for item in parse(dockerfile).instructions for word in _sources(item, name.lower())]
     except DockerfileError:
-        return None  # the node reports it
+        return None  # The node reports the syntax error.
     patterns = list(dict.fromkeys(words))
     if len(patterns) > _PATTERNS_MAX or not all(map(_selects_a_part, patterns)):
         return None
@@ -46,7 +48,7 @@ def _selects_a_part(word: str) -> bool:
 
 
 def _sources(item: Instruction, name: str) -> list[str]:
-    """Returns what an instruction may read from a context."""
+    """Returns the paths and patterns that one Dockerfile instruction may read from the context `name`."""
     if item.keyword == "FROM":
         return [_EVERYTHING] if name and _may_name(item.args[0], name) else []
     if item.keyword in ("COPY", "ADD") and _may_name(item.flags.get("from", ""), name):
@@ -57,7 +59,8 @@ def _sources(item: Instruction, name: str) -> list[str]:
         return [_EVERYTHING]
     mounts = mount_specs.read(item, "/", lambda text: text, DockerfileError)
     reading = (each for each in mounts if each.origin.lower() == name and (each.kind == "bind" or each.origin))
-    return [posixpath.normpath(each.source) for each in reading]  # as on the node, before any link is followed
+    # Normalise each path before any symlink is followed, as the node does.
+    return [posixpath.normpath(each.source) for each in reading]
 
 
 def _may_name(word: str, name: str) -> bool:
@@ -65,13 +68,14 @@ def _may_name(word: str, name: str) -> bool:
 
 
 class UsedPaths:
-    """The paths that patterns match, everything below them, and the directories and symbolic links that lead to them.
+    """The set of paths in a build context that are needed for a list of source patterns. Test a path with ``in``.
 
-    Links resolve as they do on the node: with the context as the root.
+    The set contains the paths that match a pattern, everything below them, and the directories and symlinks that lead
+    to them. Symlinks are resolved as on the node, with the context as the root directory.
 
     Args:
-        directory: the context.
-        patterns: sources of COPY, relative to the context.
+        directory: the directory of the build context.
+        patterns: the sources of ``COPY``, relative to the context.
     """
 
     def __init__(self, directory: str, patterns: list[str]) -> None:
@@ -99,7 +103,10 @@ class UsedPaths:
             return []  # the listing reports unreadable directories, and the node reports invalid patterns
 
     def _resolve(self, path: str, name: str) -> str:
-        """Resolves a directory entry to its final path, recording each path along the way."""
+        """Follows the symlinks of the entry `name` in the directory `path`, and returns the final path.
+
+        Every path along the way is recorded as used.
+        """
         pending = [name]
         links = 0
         while pending and links <= _LINKS_MAX:

@@ -1,1 +1,1 @@
-"""Reaches a cluster: targets, contexts, channels, failover and reconnection."""
+"""Connects the client to a cluster: resolves addresses and contexts, opens channels, fails over and reconnects."""

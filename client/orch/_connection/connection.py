@@ -1,4 +1,4 @@
-"""The stubs that all handles of a client share."""
+"""Defines `Connection`, the gRPC stubs that all handles of a `Client` share."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
-#: Longer than the manager's own timeouts, so that its error arrives before the client gives up.
+#: The default timeout of a unary call. It is longer than the manager's own timeouts, so that the manager's error
+#: arrives before the client gives up.
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 _CONNECT_TIMEOUT_S: Final = 5.0
 
@@ -35,17 +36,17 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 
 
 class Connection:
-    """The APIs that one channel reaches.
+    """The gRPC stubs of the control, CA and daemon APIs on one channel, with common defaults for their calls.
 
-    Every call carries `metadata`. A unary call times out after `CALL_TIMEOUT_S` unless it names a timeout. A streaming
-    call is an asynchronous generator: it starts with the first read, and closing the generator cancels it.
+    Every call carries `metadata`. A unary call times out after `CALL_TIMEOUT_S` unless the caller passes a timeout. A
+    streaming call is an asynchronous generator: it starts with the first read, and closing the generator cancels it.
 
     Args:
         channel: a `grpc.aio.Channel` or a `FailoverChannel`.
-        metadata: permits stale reads, or names the user to act as.
-        on_notice: receives problems that do not end a call.
+        metadata: gRPC metadata, which for example permits stale reads or names the user to act as.
+        on_notice: called for each problem that does not end a call.
         local_socket: the path of the manager's socket, or an empty string if the manager is remote.
-        team: that of the user, if it is known.
+        team: the user's team, or None to look it up when it is first needed.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class Connection:
         self.on_notice = on_notice
         self.local_socket = local_socket
         self._team = team
-        #: Whether the last list came from a full datastore. Only a change is worth a notice.
+        #: Whether the datastore was full at the last list call. A notice is sent only when it becomes full.
         self.is_datastore_full = False
 
     def allowing_stale(self) -> Connection:
@@ -76,7 +77,7 @@ class Connection:
         return Connection(self._plain_channel, both, on_notice=self.on_notice, local_socket=self.local_socket)
 
     async def team(self) -> str:
-        """Returns the user's team, or an empty string."""
+        """Returns the name of the user's team, or an empty string for a user without a team. The result is cached."""
         if self._team is None:
             with rpc_errors("look up your team"):
                 self._team = (await self.control.ClusterInfo(ClusterInfoRequest())).team
@@ -84,22 +85,26 @@ class Connection:
 
     @cached_property
     def control(self) -> ControlAsyncStub:
-        """The control API. A daemon serves the part of it that concerns its own node."""
+        """The stub of the control API. A node's daemon also serves the part of this API that concerns its own node."""
         return ControlStub(self._channel)
 
     @cached_property
     def ca(self) -> CAAsyncStub:
-        """The API of the certificate authority, which managers serve."""
+        """The stub of the certificate authority's API, which managers serve."""
         return CAStub(self._channel)
 
     @cached_property
     def daemon(self) -> DaemonAsyncStub:
-        """The API that daemons serve."""
+        """The stub of the daemon API, which `orchd` serves on every node."""
         return DaemonStub(self._channel)
 
 
 class _CallDefaults:
-    """The part of `grpc.aio.Channel` that stubs use. It gives calls the behaviour that `Connection` describes."""
+    """A channel wrapper that adds metadata to every call, and a default timeout to unary calls.
+
+    It also turns streaming calls into asynchronous generators that cancel the call when they are closed. It implements
+    only the part of `grpc.aio.Channel` that stubs use.
+    """
 
     def __init__(self, channel: Any, metadata: Metadata) -> None:
         self._channel = channel
@@ -122,7 +127,7 @@ class _CallDefaults:
 
     async def _stream(self, *arguments: Any, **options: Any) -> AsyncGenerator[Any]:
         call = self._call(*arguments, **options)
-        del arguments  # so that asyncio closes a generator of requests as soon as gRPC drops it
+        del arguments  # Drop our reference, so that asyncio closes a request generator as soon as gRPC drops it.
         try:
             async for response in call:
                 yield response
@@ -134,19 +139,24 @@ class _CallDefaults:
 
 
 def closing_call(call: AsyncIterable[T]) -> aclosing[AsyncGenerator[T]]:
-    """Returns a context manager that cancels a streaming call on exit. The stubs' types lack ``aclose``."""
+    """Returns a context manager that cancels a streaming call on exit.
+
+    This is `aclosing` with a cast, because the type annotations of the stubs lack ``aclose``.
+    """
     return aclosing(cast("AsyncGenerator[T]", call))
 
 
 def check_socket(path: str, peer: str, advice: str) -> None:
-    """Checks that a socket accepts connections. This fails faster than gRPC, and with a clearer error.
+    """Checks that a Unix socket accepts connections. This fails faster than gRPC, and with a clearer error.
+
+    `peer` names the expected listener in the error message, such as "the manager".
 
     Raises:
         Unavailable: nothing is listening.
         PermissionDenied: the user may not open the socket.
     """
     what = f"cannot reach {peer}"
-    # On macOS, ssh may forward a socket.
+    # macOS cannot run a node, but a socket that exists there may be forwarded by ssh.
     if sys.platform == "win32" or (sys.platform != "linux" and not os.path.exists(path)):
         raise Unavailable(what, "only Linux runs a node", "select a remote cluster with --host or orch context use")
     try:

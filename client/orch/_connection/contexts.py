@@ -1,6 +1,7 @@
-"""Stores contexts. A context holds the manager addresses and the user certificate for one cluster, or an ssh address.
+"""Loads and saves contexts, which tell the client how to reach a cluster.
 
-The files are in ``$ORCH_CONFIG``, or ``~/.config/orch`` by default::
+A context contains either the managers' addresses and a user certificate, or an ssh address. The files are in
+``$ORCH_CONFIG``, or ``~/.config/orch`` by default::
 
     current               name of the current context
     contexts/NAME.json    one context, including its private key (mode 0600)
@@ -29,7 +30,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
 _FORMAT: Final = 1
 _MAX_FILE_BYTES: Final = 256 * 1024
 _MAX_ENDPOINTS: Final = 64
-#: The built-in context for the local Unix socket. It has no file.
+#: The name of the built-in context, which connects to the local Unix socket and has no file.
 DEFAULT_CONTEXT: Final = "default"
 
 
@@ -41,9 +42,10 @@ class Context:
         InvalidArgument: the name is invalid or reserved, or the ssh address is invalid.
     """
 
-    #: Up to 63 letters, digits, ``_``, ``.`` and ``-``.
+    #: The context's name: up to 63 letters, digits, ``_``, ``.`` and ``-``.
     name: str
-    #: ``host:port`` of managers, tried in order. Or one ``ssh://[USER@]HOST[:PORT]``, which needs no certificate.
+    #: The managers' addresses as ``host:port``, which are tried in order. Alternatively, a single
+    #: ``ssh://[USER@]HOST[:PORT]``, which needs no certificate.
     endpoints: tuple[str, ...]
     #: The user certificate (PEM).
     certificate: str = ""
@@ -70,7 +72,7 @@ class Context:
         return next((each for each in self.endpoints if each.startswith(SSH_SCHEME)), "")
 
     def check_valid(self) -> None:
-        """Raises `Unauthenticated` if the certificate has expired."""
+        """Checks that the context's certificate has not expired, and raises `Unauthenticated` if it has."""
         if 0 < self.expires_at_unix_ms <= now_unix_ms():
             day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_at_unix_ms / 1000))
             what, why = f"cannot connect with the context {self.name}", f"the certificate expired on {day}"
@@ -92,12 +94,12 @@ class Context:
 
     @classmethod
     def from_json(cls, text: str, source: str, name: str = "") -> Self:
-        """Parses what `to_json` wrote, such as the file from ``orch user create``.
+        """Parses a context in the format of `to_json`, such as the file from ``orch user create``.
 
         Args:
             text: the contents of the file.
             source: the file name, for error messages.
-            name: overrides the name in the file.
+            name: overrides the context's name in the file.
 
         Raises:
             InvalidArgument: the text is not a valid context.
@@ -184,11 +186,11 @@ class ContextStore:
         write_file(path, context.to_json().encode())
 
     def remove(self, name: str) -> None:
-        """Removes a context and its private key.
+        """Deletes a saved context, including its private key.
 
         Raises:
             NotFound: the context does not exist.
-            FailedPrecondition: it is in use.
+            FailedPrecondition: it is the current context, as set with `use`.
         """
         if self._saved_current() == name:
             raise FailedPrecondition(
@@ -202,10 +204,13 @@ class ContextStore:
             raise NotFound(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
 
     def current(self) -> str:
-        """Returns the name of the context in use: ``$ORCH_CONTEXT``, or else the one that `use` has set.
+        """Returns the name of the current context: ``$ORCH_CONTEXT``, or else the name set with `use`.
+
+        If neither is set, the result is `DEFAULT_CONTEXT`.
 
         Raises:
-            InvalidArgument: the file is damaged. Falling back to the default would send commands to the wrong cluster.
+            InvalidArgument: the file that stores the name is damaged. Falling back to the default context would send
+                commands to the wrong cluster.
         """
         return os.environ.get("ORCH_CONTEXT") or self._saved_current()
 
@@ -225,7 +230,7 @@ class ContextStore:
         return name
 
     def load_intact(self) -> list[Context]:
-        """Returns all contexts that can be read."""
+        """Returns all saved contexts, skipping those whose files are damaged or unreadable."""
         found = []
         for name in self.names():
             with suppress(OrchError):

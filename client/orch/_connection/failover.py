@@ -1,8 +1,8 @@
-"""A channel that detects manager failures and fails over to another manager in the context.
+"""A gRPC channel that detects manager failures and fails over to another manager in the context.
 
-A crashed manager closes the connection, but a frozen or partitioned one just stops responding. While a call is idle,
-the channel therefore probes the manager with an empty linearizable read, which succeeds only if the manager can reach a
-quorum.
+A crashed manager closes the connection, but a frozen or partitioned manager just stops responding. While a call is
+idle, the channel therefore probes the manager with an empty linearizable read, which succeeds only if the manager can
+reach a quorum.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
-#: How long a cancelled read may continue.
+#: How long a read may keep running after its caller was cancelled. See `_finishing`.
 _FINISH_S: Final = 1.0
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
@@ -43,7 +43,7 @@ class ContactLost(Unavailable):
     """Raised when the manager stops answering during a call.
 
     Args:
-        manager: its socket or address.
+        manager: the manager's socket path or address.
         why: how the loss was detected.
     """
 
@@ -52,25 +52,28 @@ class ContactLost(Unavailable):
 
 
 def outcome_unknown(cause: Unavailable) -> OutcomeUnknown:
-    """Returns the error for a loss of contact during or after a write, when repeating it is not safe."""
+    """Converts a connection error during or after a write into `OutcomeUnknown`.
+
+    The write may have been applied, so it is not safe to retry.
+    """
     advice = "the outcome is unknown, and the change may have been made: check the state before repeating the command"
     return OutcomeUnknown(cause.what, cause.why, advice)
 
 
 def probe_request(*, stale: bool = False) -> ListRequest:
-    """Returns a read request that matches nothing and is permitted for every role."""
+    """Returns a cheap list request for probing a manager. It matches nothing, and every role may send it."""
     return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
 
 
 def _is_read(path: str, request: object) -> bool:
-    """Returns whether a call is safe to repeat."""
+    """Returns whether the call to the gRPC method `path` is safe to retry, as a read is."""
     if isinstance(request, CallNodesRequest):
         return request.call.WhichOneof("call") in READ_ONLY_CALLS
     return method_at(path).retried
 
 
 async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
-    """Returns whether a manager responds and, unless ``stale`` is set, has a quorum.
+    """Probes a manager, and returns whether it responds and, unless `stale` is set, has a quorum.
 
     A permission error counts as a response.
     """
@@ -87,7 +90,10 @@ def _check_open(channel: grpc.aio.Channel) -> None:
 
 
 class _Watchdog:
-    """Cancels a call whose manager no longer answers probes."""
+    """Probes the manager while a gRPC call is idle, and cancels the call if too many probes in a row fail.
+
+    A call that can be retried or reopened (`can_resume`) is cancelled sooner than other calls.
+    """
 
     def __init__(
         self, manager: str, channel: grpc.aio.Channel, on_notice: NoticeHandler, *, stale: bool, can_resume: bool
@@ -98,17 +104,19 @@ class _Watchdog:
         self._channel = channel
         self._stale = stale
         self._limit = _MISSES_SUSPECT if can_resume else _MISSES_LOST
-        #: Messages sent or received so far. Traffic is a sign of life, and may delay probes on a slow link.
+        #: The number of messages sent or received so far. Traffic shows that the manager is alive, and may delay the
+        #: probes on a slow link.
         self.messages = 0
-        #: When each manager last answered a probe. Calls that share it, such as forwarded connections, share probes.
+        #: The monotonic time at which each manager last answered a probe. Concurrent calls, such as forwarded
+        #: connections, can share this dict so that they do not each send probes.
         self.answered_s: dict[str, float] = {}
 
     @contextmanager
     def guarding(self, call: Any) -> Iterator[None]:
-        """Watches ``call`` and cancels it on exit.
+        """Returns a context manager that monitors the manager while `call` runs, and cancels `call` on exit.
 
         Raises:
-            ContactLost: the manager fell silent, or the connection broke.
+            ContactLost: the manager stopped responding, or the connection broke.
             Unavailable: no connection could be made, so nothing was sent.
         """
         watching = asyncio.create_task(self._cancel_when_silent(call), name="manager-watchdog")
@@ -125,7 +133,7 @@ class _Watchdog:
             raise ContactLost(self._manager, f"it {self._symptom}") from None
         except grpc.aio.AioRpcError as error:
             details = error.details() or ""
-            # A manager's own errors and TLS failures are explained better elsewhere.
+            # Errors that the manager itself sent, and TLS failures, get a better explanation elsewhere.
             if error.code() is not grpc.StatusCode.UNAVAILABLE or is_from_orch(error) or explain_connection(details):
                 raise
             if never_connected(details):
@@ -160,21 +168,23 @@ class _Watchdog:
             if self.messages != seen or await self._answers():
                 misses = 0
                 continue
-            await asyncio.sleep(due_s - time.monotonic())  # probes can fail at once during an election
+            # Wait out the probe's timeout, because probes can fail immediately during an election.
+            await asyncio.sleep(due_s - time.monotonic())
             misses = misses + 1 if self.messages == seen else 0
         call.cancel()
 
 
 class FailoverChannel:
-    """The part of `grpc.aio.Channel` that stubs use, on top of one or more managers.
+    """A gRPC channel that sends calls to one of several managers, and fails over when that manager fails.
 
-    Reads, and calls that certainly had no effect, are repeated on another manager. An interrupted write raises
-    `OutcomeUnknown`. An interrupted stream raises `ContactLost`, and the next call goes to a working manager.
+    Reads, and calls that certainly had no effect, are retried on another manager. An interrupted write raises
+    `OutcomeUnknown`. An interrupted stream raises `ContactLost`, and the next call goes to a working manager. The class
+    implements only the part of `grpc.aio.Channel` that stubs use.
 
     Args:
-        channels: by socket or address, in order of preference.
-        stale: a manager without a quorum is acceptable.
-        on_notice: is told when a manager stops answering during a call that cannot move.
+        channels: the channel to each manager, by socket path or address, in order of preference.
+        stale: accept a manager that has no quorum.
+        on_notice: called when a manager stops answering during a call that cannot fail over.
     """
 
     def __init__(
@@ -193,7 +203,11 @@ class FailoverChannel:
         return self._current
 
     async def select(self) -> bool:
-        """Selects a manager with a quorum, falling back to any that responds. Returns whether one was found."""
+        """Selects the manager for the next calls, and returns whether a manager was found.
+
+        It prefers a manager with a quorum, and falls back to any manager that responds. If there is only one manager,
+        it is selected without a probe.
+        """
         if len(self._channels) == 1:
             return True
         found = await self._first_working(stale=self._stale) or await self._first_working(stale=True)
@@ -203,8 +217,13 @@ class FailoverChannel:
         return bool(found)
 
     async def _first_working(self, *, stale: bool) -> str:
-        """Probes the managers with staggered starts (as in RFC 8305), so that a silent one costs little time."""
-        waiting = sorted(self._channels, key=lambda name: name == self._failed)  # the one that has failed comes last
+        """Returns the address of the first manager that answers a probe, or an empty string if none does.
+
+        The probes overlap, with staggered starts as in Happy Eyeballs (RFC 8305), so that an unresponsive manager costs
+        little time.
+        """
+        # Try the manager that has just failed last.
+        waiting = sorted(self._channels, key=lambda name: name == self._failed)
         probes: dict[asyncio.Task[bool], str] = {}
         try:
             while waiting or probes:
@@ -227,7 +246,8 @@ class FailoverChannel:
         async def attempt(manager: str, request: Any, options: dict[str, Any]) -> Any:
             can_repeat = _is_read(path, request)
             channel = self._channels[manager]
-            # A manager without a quorum fails a unary call on its own, with a more helpful error.
+            # The probes need not check for a quorum: a manager without a quorum fails a unary call with a more helpful
+            # error than ours.
             watchdog = _Watchdog(
                 manager, channel, self._on_notice, stale=True, can_resume=can_repeat and len(self._channels) > 1
             )
@@ -259,7 +279,7 @@ class FailoverChannel:
         return invoke
 
     def unary_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """Returns a callable for a server-streaming method, guarded by a watchdog."""
+        """Returns a callable for a server-streaming method. A watchdog cancels the call if the manager hangs."""
 
         async def invoke(request: Any, **options: Any) -> AsyncIterator[Any]:
             if self._failed:
@@ -277,7 +297,7 @@ class FailoverChannel:
         return invoke
 
     def stream_stream(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """Returns a callable for a bidirectional method, guarded by a watchdog."""
+        """Returns a callable for a bidirectional streaming method. A watchdog cancels the call if the manager hangs."""
 
         async def invoke(requests: AsyncIterator[Any], **options: Any) -> AsyncGenerator[Any, None]:
             if self._failed:
@@ -289,13 +309,15 @@ class FailoverChannel:
 
             async def counted(source: AsyncIterator[Any]) -> AsyncIterator[Any]:
                 async for request in source:
-                    # Keystrokes fit into the socket buffer of a frozen manager, so only bulk data counts.
+                    # Only bulk data shows that the manager is alive. Small messages, such as keystrokes, fit into the
+                    # socket buffer even if the manager is frozen.
                     if request.ByteSize() >= _BULK_BYTES:
                         watchdog.messages += 1
                     yield request
 
             call = channel.stream_stream(path, **codecs)(counted(requests), **options)
-            del requests  # the caller learns of a failed write when gRPC drops the last reference
+            # Drop our reference: the caller detects a failed write when gRPC releases the request iterator.
+            del requests
             async with aclosing(self._responses(manager, call, watchdog)) as responses:
                 async for response in responses:
                     yield response
@@ -319,9 +341,10 @@ class FailoverChannel:
 
 
 async def _finishing(call: Any) -> Any:
-    """Awaits a read, and gives it a moment to finish if its caller is cancelled.
+    """Awaits a read call and returns its response. If the caller is cancelled, the call gets `_FINISH_S` to finish.
 
-    grpcio 1.85 leaks about 1 KiB whenever a call is cancelled while it waits for its response (decision 77).
+    This avoids a leak: grpcio 1.85 loses about 1 KiB whenever a call is cancelled while it waits for its response
+    (decision 77).
     """
     response = asyncio.ensure_future(call)
     try:
@@ -332,14 +355,16 @@ async def _finishing(call: Any) -> Any:
     try:
         return response.result()
     finally:
-        del response  # its exception refers to this frame
+        del response  # Break the reference cycle: the future's exception refers to this frame.
 
 
 class WriteReportingChannel:
-    """A channel to a local socket that tells an interrupted write from a refused one, as `FailoverChannel` does.
+    """A channel to a local socket that raises `OutcomeUnknown` if the connection breaks during a write.
+
+    As with `FailoverChannel`, the caller can then tell an interrupted write from a write that was refused.
 
     Args:
-        channel: the socket's channel.
+        channel: the underlying channel to the socket.
         on_write: called after each successful write.
     """
 
@@ -349,7 +374,7 @@ class WriteReportingChannel:
         self.unary_stream, self.stream_stream = channel.unary_stream, channel.stream_stream
 
     def unary_unary(self, path: str, **codecs: Any) -> Callable[..., Any]:
-        """Returns a callable for a unary method."""
+        """Returns a callable for a unary method, which raises `OutcomeUnknown` if a write is interrupted."""
 
         async def invoke(request: Any, **options: Any) -> Any:
             call = self._channel.unary_unary(path, **codecs)(request, **options)

@@ -1,4 +1,4 @@
-"""Messages about problems that do not end a call."""
+"""Defines notices: messages that tell the user about problems which do not end a call."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _log = loggers.get("client")
 
 
 class Notice(NamedTuple):
-    """Something that the user should know while a call continues, such as a lost connection or a failed node."""
+    """A message for the user about a problem that does not end the call, such as a lost connection or a failed node."""
 
     #: What happened.
     what: str
@@ -19,12 +19,12 @@ class Notice(NamedTuple):
     why: str = ""
     #: What the user can do, or an empty string.
     advice: str = ""
-    #: Whether it warns of a consequence of the call.
+    #: Whether the notice warns about a consequence of the call.
     is_warning: bool = False
 
     @property
     def headline(self) -> str:
-        """What happened, with a label if it is a warning."""
+        """The text of `what`, prefixed with "warning: " if the notice is a warning."""
         return f"warning: {self.what}" if self.is_warning else self.what
 
 

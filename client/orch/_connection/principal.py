@@ -1,4 +1,4 @@
-"""The user in whose name a proxy makes its calls."""
+"""Lets a proxy, such as the gateway, make calls on behalf of a user whom it has authenticated."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from orch_rpc.callers import UserRole, act_as
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A user whom a proxy has authenticated. Calls in their name have their rights and appear in the audit log."""
+    """A user whom a proxy, such as the gateway, has authenticated and makes calls for.
 
-    #: The name in the audit log.
+    Such calls have the user's permissions, and the audit log attributes them to the user.
+    """
+
+    #: The user's name, as it appears in the audit log.
     name: str
-    #: What the user may do.
+    #: The role that determines what the user may do.
     role: UserRole
-    #: The user's team, as the certificate or the socket states it. That may be the team's `former_prefix`.
+    #: The user's team, as stated by the certificate or the socket. The value may be the team's `former_prefix` instead
+    #: of its name.
     team: str = ""
     #: Where the user connected from, for the audit log.
     address: str = field(default="", compare=False)
@@ -25,5 +29,8 @@ class Principal:
 
 
 def acting_as(user: Principal | None) -> Metadata:
-    """Returns the metadata for calls in a user's name. Only Unix sockets accept it."""
+    """Returns the gRPC metadata that makes a call on behalf of `user`, or no metadata for None.
+
+    Managers accept this metadata only on their Unix sockets.
+    """
     return act_as(user.name, user.role, user.team, user.address, user.serial) if user else ()

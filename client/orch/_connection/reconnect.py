@@ -1,4 +1,4 @@
-"""Reopens the streams of calls that wait or follow, after the manager or the leader has failed."""
+"""Retries calls and reopens long-running streams after a manager has failed or the leader has changed."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable, rpc_errors
 RECONNECT_S: Final = defaults.CLIENT_RECONNECT_MS / 1000
 _FIRST_PAUSE_S: Final = 0.05
 _LAST_PAUSE_S: Final = 1.0
-#: How long after its time a message may still be on its way.
+#: How long `ending_at` keeps waiting after the end time, for messages that are still in transit.
 _LATE_MESSAGES_S: Final = 1.0
 _REPEATS: Final = 3
 T = TypeVar("T")
 
 
 class Outage:
-    """A loss of contact with the managers. It spaces out reconnection attempts and enforces a deadline.
+    """Tracks one loss of contact with the managers, and provides exponential backoff and a deadline for reconnecting.
 
     Args:
         cause: the error that started the outage.
-        gives_up: whether there is a deadline.
+        gives_up: whether to give up after `RECONNECT_S` seconds, instead of retrying forever.
     """
 
     def __init__(self, cause: OrchError, *, gives_up: bool = True) -> None:
@@ -39,16 +39,16 @@ class Outage:
 
     @property
     def notice(self) -> Notice:
-        """The message for the user."""
+        """The notice that tells the user what failed and that the client is reconnecting."""
         return Notice(self.cause.what, f"{self.cause.why}; reconnecting")
 
     def failure(self) -> Unavailable:
-        """Returns the error for a call that gives up."""
+        """Returns the error to raise when the client gives up reconnecting."""
         why = f"{self.cause.why}, and reconnecting failed for {time.monotonic() - self._started_s:.0f} s"
         return Unavailable(self.cause.what, f"{why}; the current state is unknown", self.cause.advice)
 
     async def pause(self) -> None:
-        """Waits before the next attempt.
+        """Sleeps for the current backoff delay before the next attempt to reconnect, and doubles the delay.
 
         Raises:
             Unavailable: the outage has lasted too long.
@@ -62,13 +62,13 @@ class Outage:
 async def retrying(
     connection: Connection, read: Callable[[], Awaitable[T]], action: str, cause: OrchError | None = None
 ) -> T:
-    """Repeats a read until a manager answers.
+    """Retries a read with backoff until a manager answers, and returns the result.
 
     Args:
-        connection: is told about an outage.
-        read: must be safe to repeat.
-        action: for messages, as in "cannot read the logs".
-        cause: the error, if contact has been lost already.
+        connection: its notice handler is told when an outage begins and ends.
+        read: makes the call. It must be safe to retry.
+        action: what the read does, such as "read the logs". Error messages put "cannot" in front of it.
+        cause: the error, if the caller has already lost contact.
 
     Raises:
         Unavailable: no manager answered for `RECONNECT_S` seconds.
@@ -92,7 +92,10 @@ async def retrying(
 
 
 async def ending_at(until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGenerator[T]:
-    """Yields the messages of a stream until a time has passed and no more are on their way. 0 means no limit."""
+    """Yields the messages of a stream, and ends once `until_unix_ms` has passed and the stream has gone quiet.
+
+    An `until_unix_ms` of 0 means no limit.
+    """
     async with aclosing(stream):
         while True:
             left_s = max(until_unix_ms / 1000 - time.time(), 0) + _LATE_MESSAGES_S if until_unix_ms else None
@@ -105,11 +108,14 @@ async def ending_at(until_unix_ms: int, stream: AsyncGenerator[T]) -> AsyncGener
 
 
 async def repeating(connection: Connection, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeats an operation that a change of leader has interrupted. Unlike `retrying`, it does not outlast an outage.
+    """Runs an operation, and retries it up to `_REPEATS` times if a change of leader interrupts it.
+
+    Unlike `retrying`, it does not wait through a longer outage: if no leader answers a probe, the operation's error is
+    raised.
 
     Args:
-        connection: is asked whether there is a leader again.
-        attempt: must be safe to repeat.
+        connection: used to probe whether there is a leader again.
+        attempt: runs the operation. It must be safe to retry.
     """
     for number in range(_REPEATS):
         try:
@@ -125,12 +131,12 @@ async def repeating(connection: Connection, attempt: Callable[[], Awaitable[T]])
 
 
 async def resuming(connection: Connection, open_stream: Callable[[], Any], action: str) -> AsyncGenerator[Any]:
-    """Yields the messages of a stream, and opens it again after each outage.
+    """Yields the messages of a streaming call, and reopens the stream after each outage.
 
     Args:
-        connection: is told about an outage.
-        open_stream: makes the call.
-        action: for messages, as in "cannot read the logs".
+        connection: used to wait for a manager. Its notice handler is told about each outage.
+        open_stream: starts the streaming call.
+        action: what the stream does, such as "read the logs". Error messages put "cannot" in front of it.
 
     Raises:
         Unavailable: no manager answered for `RECONNECT_S` seconds.

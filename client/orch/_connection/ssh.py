@@ -1,7 +1,8 @@
-"""Reaches a node's Unix sockets through the system's ``ssh`` (decision 84).
+"""Tunnels gRPC to a node's Unix sockets through the system's ``ssh`` (decision 84).
 
-gRPC connects to a socket in a private directory. That connection becomes the standard input and output of ssh, which
-runs ``orch system dial-stdio`` on the node. The command first reports its outcome, as a line of JSON on standard error.
+gRPC connects to a local socket in a private directory. That connection becomes the standard input and output of ssh,
+which runs ``orch system dial-stdio`` on the node. Before it relays any data, that command reports its success or
+failure as a line of JSON on standard error.
 """
 
 from __future__ import annotations
@@ -28,11 +29,13 @@ from orch_rpc.errors import OrchError, PermissionDenied, Unavailable
 from orch_rpc.ssh_addresses import parse_ssh_url
 from orch_support.waiting import exits_within
 
-#: Precedes the JSON, to tell it from the messages of ssh and of the user's shell.
+#: The prefix of the JSON report, which distinguishes it from the output of ssh and of the user's shell.
 REPORT_MARK: Final = "orch-dial-stdio: "
-#: Ctrl-C reaches the whole process group, and ``orch run`` needs the connection to pass it on.
+#: A command prefix that runs ssh with SIGINT and SIGQUIT ignored. Ctrl-C reaches the whole process group, and ``orch
+#: run`` still needs the connection to forward the signal to the container.
 _IGNORING_INTERRUPTS: Final = ("/bin/sh", "-c", 'trap "" INT QUIT; exec "$@"', "sh")
-#: A login may wait for a password, and servers ban clients that retry quickly.
+#: Make gRPC patient and slow to reconnect: an ssh login may wait for a password, and servers ban clients that retry
+#: quickly.
 _CHANNEL_OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 600_000),
     ("grpc.initial_reconnect_backoff_ms", 1_000),
@@ -44,7 +47,13 @@ _KEPT_LINES: Final = 50
 
 
 def ssh_arguments(url: str, *, daemon: bool = False) -> list[str]:
-    """Returns the arguments of ssh for an address, or raises `InvalidArgument`."""
+    """Returns the ssh arguments that run ``orch system dial-stdio`` on the node of an ``ssh://`` address.
+
+    With `daemon`, the command connects to the daemon's socket instead of the manager's.
+
+    Raises:
+        InvalidArgument: the address is invalid.
+    """
     login, path = parse_ssh_url(url)
     remote = ["orch", "--host", path] if path else ["orch"]
     remote += ["system", "dial-stdio"]
@@ -57,13 +66,15 @@ def ssh_arguments(url: str, *, daemon: bool = False) -> list[str]:
 async def ssh_channel(
     url: str, on_notice: NoticeHandler, *, daemon: bool = False
 ) -> AsyncIterator[tuple[grpc.aio.Channel, str]]:
-    """Yields a channel to a node's manager or daemon, and the user's name there. It logs in again if it must.
+    """Yields a gRPC channel over ssh to a node's manager or daemon, and the user's login name on that node.
+
+    If the connection breaks, ssh is started again when gRPC reconnects.
 
     Raises:
-        Unavailable: the login failed, or the node has no orch or no such socket.
+        Unavailable: the ssh login failed, or the node has no orch or no such socket.
         PermissionDenied: the user may not open the socket.
     """
-    if sys.platform == "win32":  # it has neither Unix sockets nor sockets as standard input
+    if sys.platform == "win32":  # Windows has no Unix sockets, and cannot use a socket as standard input.
         raise Unavailable(f"cannot connect to {url}", "ssh:// needs Linux or macOS", "use orch context import, or WSL")
     if (program := shutil.which("ssh")) is None:
         raise Unavailable(f"cannot connect to {url}", "there is no ssh on PATH", "install an OpenSSH client")
@@ -85,7 +96,10 @@ async def ssh_channel(
 
 
 class _Tunnel:
-    """Runs one ssh process at a time, for the latest connection to a listener."""
+    """Tunnels the connections that gRPC makes to a local listening socket through ssh.
+
+    Only one ssh process runs at a time, and it serves the most recent connection.
+    """
 
     def __init__(self, url: str, command: list[str], listener: socket.socket, on_notice: NoticeHandler) -> None:
         self._what = f"cannot connect to {url}"
@@ -95,9 +109,10 @@ class _Tunnel:
         self._ssh: asyncio.subprocess.Process | None = None
 
     async def open(self) -> str:
-        """Gives the next connection to a new ssh process, and returns the user's name on the node."""
+        """Accepts gRPC's next connection, starts ssh for it and returns the user's login name on the node."""
         connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
-        # Not a pipe, which asyncio would wait for: a ControlPersist process may keep it open.
+        # Use a socket pair for ssh's standard error. asyncio would wait for a pipe to be closed, and a ControlPersist
+        # process may keep it open.
         ours, theirs = socket.socketpair()
         with ours:
             with connection, theirs:
@@ -111,7 +126,7 @@ class _Tunnel:
                 return await self._read_report(self._ssh, messages)
 
     async def keep_reopening(self) -> None:
-        """Serves gRPC's attempts to reconnect."""
+        """Starts a new ssh process each time gRPC reconnects, until cancelled. Failures are reported as notices."""
         while True:
             try:
                 await self.open()
@@ -119,7 +134,10 @@ class _Tunnel:
                 self._on_notice(Notice(error.what, error.why))
 
     async def close(self) -> None:
-        """Ends ssh. It exits on its own once gRPC has closed the connection, unless it is stuck or still logging in."""
+        """Waits briefly for the ssh process to exit, and then terminates it.
+
+        ssh normally exits once gRPC has closed the connection, unless it is stuck or still logging in.
+        """
         if self._ssh is not None:
             await exits_within(self._ssh, _PATIENCE_S)
             with suppress(ProcessLookupError):
@@ -137,7 +155,8 @@ class _Tunnel:
             except TimeoutError:
                 if ssh.returncode is not None:
                     break
-                if lines:  # ssh may wait for something that it has asked for, such as a touch of a security key
+                # Show ssh's output, because ssh may be waiting for the user, for example to touch a security key.
+                if lines:
                     self._on_notice(Notice("\n".join(lines)))
                     lines.clear()
                 continue
@@ -151,11 +170,12 @@ class _Tunnel:
         raise Unavailable(self._what, why, "check that you can log in there with ssh, and run `orch version`")
 
     def _parse_report(self, text: str) -> str:
-        """Returns the user's name from a report of ``dial-stdio``, or raises the error that it describes."""
+        """Parses the JSON report of ``dial-stdio``, and returns the user's login name or raises the reported error."""
         try:
             report = json.loads(text)
             if "login" in report:
-                return os.fsdecode(os.fsencode(report["login"]))  # refuses a name that `connect` could not encode
+                # The round trip rejects a name that `connect` could not encode.
+                return os.fsdecode(os.fsencode(report["login"]))
             error = PermissionDenied if report["is_denied"] else Unavailable
             raise error(self._what, str(report["why"]), str(report["advice"]))
         except (ValueError, LookupError, TypeError, RecursionError) as invalid:

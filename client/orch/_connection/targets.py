@@ -1,4 +1,4 @@
-"""Decides which cluster to connect to."""
+"""Resolves a ``--host`` value, the environment and the saved contexts to the cluster that the client connects to."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ _SYSTEM_RUN_DIR: Final = "/run/orch"
 def default_host() -> str:
     """Returns the address of this machine's manager, as ``unix:///PATH``.
 
-    For a user other than root, this is their rootless daemon if it is running or there is no system daemon.
+    For a user other than root, this is the manager of the user's rootless daemon if that daemon is running, or if there
+    is no system daemon.
     """
     run_dir = _SYSTEM_RUN_DIR
     runtime = os.environ.get("XDG_RUNTIME_DIR", "")
@@ -33,10 +34,13 @@ def default_host() -> str:
 
 
 def find_target(host: str | Context = "") -> str | Context:
-    """Returns the path of a local manager's socket, or the context of remote managers or of an ssh address.
+    """Resolves `host` to what the client would connect to, without connecting.
 
     Args:
-        host: as in `orch.connect`.
+        host: an address or a context, with the same forms and default as in `orch.connect`.
+
+    Returns:
+        The path of a local manager's socket, or a `Context` for remote managers or an ssh address.
 
     Raises:
         InvalidArgument: the address is invalid.
@@ -86,11 +90,19 @@ def daemon_socket(host: str | Context = "") -> str:
 
 
 def _context_for(address: str, contexts: ContextStore) -> Context:
-    """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
+    """Returns a context that connects to a TCP address with the credentials of a saved context.
+
+    The credentials come from a context that lists the address, or else from the current context, or else from the only
+    saved context. Contexts with an ssh address are not considered.
+
+    Raises:
+        NotFound: there is no such context.
+    """
     endpoint = str(parse_address(address))
     candidates = [each for each in contexts.load_intact() if not each.ssh_url]
     current = contexts.current()
-    candidates.sort(key=lambda each: each.name != current)  # The current one wins if several list the address.
+    # Prefer the current context if several contexts list the address.
+    candidates.sort(key=lambda each: each.name != current)
     found = [each for each in candidates if endpoint in each.endpoints]
     if not found:
         found = [each for each in candidates if each.name == current or len(candidates) == 1]

@@ -30,45 +30,51 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unava
 #: Docker's exit code for failures that are not caused by the command itself.
 _EXIT_NOT_RUN: Final = 125
 _KEPT_RUNS: Final = 16
-#: How long a change may take to show before its node is suspected.
+#: How long to wait for a change of a container before checking whether its node is down.
 PATIENCE_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 
 
 class ContainerNotStartedError(FailedPrecondition):
     """Raised when a container's command could not be started."""
 
-    #: As for ``docker run``: 126 if the program cannot run, 127 if it is missing, and otherwise 125.
+    #: The exit code that ``docker run`` would use: 126 if the executable cannot be run, 127 if it is missing, and
+    #: otherwise 125.
     exit_code: int = _EXIT_NOT_RUN
 
 
 def _exit_code_of(task: Task) -> int:
-    """Returns the exit code of a task that has ended."""
+    """Returns the exit code of a task that has ended, or 125 if its container never started and has no exit code."""
     status = task.status.container
     return exit_code(task) if status.HasField("exit_code") or status.started_at_unix_ms else _EXIT_NOT_RUN
 
 
 def _without_supervisor_prefix(error: str) -> str:
-    """Drops "container ID did not start", for display only. A task's status has the error only as text."""
+    """Strips the supervisor's prefix "container ID did not start: " from a task's error, for display only.
+
+    The text has to be cut because a task's status has no separate field for the cause.
+    """
     return error.rpartition(" did not start: ")[2]
 
 
 class Container:
-    """A standalone container and its operations. Get one from `Containers.create` or `Containers.open`.
+    """A live view of a standalone container, with methods to start, stop, change and remove it.
 
-    The attributes follow the cluster while a method waits. Only one asyncio task may use it at a time.
-    Starting and stopping raise `Unavailable` if its node is down.
+    Get an instance from `Containers.create` or `Containers.open`. Its attributes are updated from the cluster only
+    while one of its methods is waiting. Only one asyncio task may use an instance at a time. Starting and stopping
+    raise `Unavailable` if the container's node is down.
     """
 
     def __init__(self, connection: Connection, container_id: str, copy: WatchedCopy) -> None:
         self._connection = connection
         self._copy = copy
-        #: The latest runs by ID. Those that have ended stay after their deletion, so that no exit code is missed.
+        #: The container's most recent tasks, by ID. A task that has ended is kept here even after the cluster has
+        #: deleted it, so that no exit code is missed.
         self._tasks: dict[str, Task] = {}
         #: The container's full ID.
         self.id = container_id
-        #: The stored object: a service that runs at most one task.
+        #: The object that stores the container in the cluster: a service that runs at most one task.
         self.service = Service()
-        #: Whether it has been removed.
+        #: Whether the container has been removed.
         self.is_removed = False
         #: The manager's warnings, if this client created or removed the container.
         self.warnings: list[str] = []
@@ -80,19 +86,22 @@ class Container:
 
     @property
     def task(self) -> Task:
-        """The newest task of the current run. It is empty until the orchestrator has created it."""
+        """The newest task since the container was last started, or an empty `Task` until the leader has created it."""
         tasks = (task for task in self._tasks.values() if is_current_run(task, self.service))
         return max(tasks, key=lambda task: task.meta.created_at_unix_ms, default=Task())
 
     @property
     def is_running(self) -> bool:
-        """Whether the container has been started and has not exited, or is between two runs of its restart policy."""
+        """Whether the container has been started and has not exited, or its restart policy is about to restart it."""
         if self.service.spec.standalone_state == types.TASK_STATE_RUNNING:
             return not has_ended(self.task) or is_restarting(self.task)
         return self.task.status.state in (types.TASK_STATE_STARTING, types.TASK_STATE_RUNNING)
 
     async def wait(self, condition: Literal["not-running", "next-exit", "removed"] = "not-running") -> int:
-        """Waits for a condition of ``docker wait``, and returns the latest exit code, or 0 if it has never run."""
+        """Waits until the container meets `condition`, as ``docker wait`` does, and returns its latest exit code.
+
+        The result is 0 if the container has never run.
+        """
 
         def ended() -> list[Task]:
             tasks = (task for task in self._tasks.values() if task.status.HasField("container") or task.status.error)
@@ -112,17 +121,22 @@ class Container:
         return _exit_code_of(ended()[-1]) if ended() else 0
 
     async def wait_until(self, condition: Callable[[], object], *, timeout_s: float | None = None) -> bool:
-        """Follows changes until the condition holds or the container has been removed. Returns False at the time limit.
+        """Follows the container's changes until `condition` returns a true value or the container is removed.
+
+        Returns:
+            False if `timeout_s` has passed first, and otherwise True.
 
         Raises:
-            Unavailable: contact with the managers was not restored in time, or the end of a run was missed.
+            Unavailable: contact with the managers was not restored in time, or the container exited during an outage
+                and its exit code was lost.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not (self.is_removed or condition()):
                     await self._advance()
                 return True
-        while not self._copy.is_live:  # The caller would blame the node for what an outage has hidden.
+        # Do not time out during an outage of the managers, because the caller would blame the container's node.
+        while not self._copy.is_live:
             await self._advance()
         return self.is_removed or bool(condition())
 
@@ -132,14 +146,17 @@ class Container:
         unfinished = {task.id for task in self._tasks.values() if not has_ended(task)}
         awaited_only_removal = self.service.spec.task.standalone.auto_remove and has_ended(self.task)
         self._apply(changes)
-        # With --rm, a run can end and vanish during an outage. It must not look as if it had never started.
+        # With --rm, a container can exit and be removed during an outage. It must not look as if it had never started.
         has_lost_run = unfinished - self._tasks.keys() or (self.is_removed and not awaited_only_removal)
         if is_reload and has_lost_run:
             why = "it ended while no manager answered, so its exit code is unknown"
             raise Unavailable("cannot watch the container", why, "check its state with `orch ps -a`")
 
     async def _wait_for_node(self, verb: str, condition: Callable[[], object]) -> None:
-        """Works like `wait_until`, but raises `Unavailable` once the container's node is down."""
+        """Waits until `condition` is true or the container is removed, and raises `Unavailable` if its node is down.
+
+        `verb` names the operation in the error message, such as "start".
+        """
         while not await self.wait_until(condition, timeout_s=PATIENCE_S):
             node_ids = {task.node_id for task in self._tasks.values() if task.node_id and not has_ended(task)}
             for node in down_nodes((await Nodes(self._connection).by_id(node_ids)).values()).values():
@@ -164,10 +181,12 @@ class Container:
                     del self._tasks[oldest.id]
 
     async def prepare(self) -> None:
-        """Makes the next run ready to start, so that clients can attach to it. A running container is left alone.
+        """Prepares the container's next run without starting it, so that clients can attach before it starts.
+
+        It does nothing if the container is running.
 
         Raises:
-            ContainerNotStartedError: no node can run it, or its node rejected it.
+            ContainerNotStartedError: no node can run the container, or its node rejected it.
         """
         if self.is_running:
             return
@@ -194,16 +213,20 @@ class Container:
         await self._wait_until_started(task_id)
 
     async def restart(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
-        """Stops and starts it, with the arguments of `stop`. Unlike `stop`, this does not trigger ``--rm``."""
+        """Stops the container and starts it again. Unlike `stop`, this does not remove a ``--rm`` container.
+
+        `signal` and `grace_ms` have the same meaning as in `stop`.
+        """
         await self._set_state(types.TASK_STATE_READY, signal, grace_ms, new_run=True, is_restart=True)
         await self.start()
 
     async def stop(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
-        """Stops the container and waits for its exit. The restart policy does not apply.
+        """Stops the container and waits until it has exited. Its restart policy does not restart it.
 
         Args:
-            signal: a name or number that replaces the container's stop signal.
-            grace_ms: replaces the container's time between that signal and SIGKILL. A negative value means no limit.
+            signal: the name or number of a signal to send instead of the container's stop signal.
+            grace_ms: the time between that signal and SIGKILL. None uses the container's own grace period, and a
+                negative value means no limit.
 
         Raises:
             InvalidArgument: there is no such signal.
@@ -216,11 +239,11 @@ class Container:
         """Removes the container with its writable layer and its log, and waits until its name is free.
 
         Args:
-            force: kill it if it is running.
+            force: kill the container if it is running.
             volumes: also remove its anonymous volumes, unless other containers use them.
 
         Raises:
-            FailedPrecondition: it is running.
+            FailedPrecondition: the container is running, and `force` is not set.
         """
         if self.is_running:
             if not force:
@@ -244,10 +267,12 @@ class Container:
         await self.edit(lambda spec: setattr(spec.annotations, "name", name))
 
     async def update(self, edit: Callable[[TaskSpec], None]) -> None:
-        """Lets a function change the resources and the restart policy. A running container gets them at once.
+        """Changes the container's resource limits and restart policy, as ``docker update`` does.
+
+        `edit` modifies the container's `TaskSpec` in place. The changes apply to a running container immediately.
 
         Raises:
-            FailedPrecondition: the node cannot apply the limits. The old ones stay.
+            FailedPrecondition: the node cannot apply the new limits. The container keeps its old limits.
         """
         before = self.service.spec.task
         await self.edit(lambda spec: edit(spec.task))
@@ -261,23 +286,33 @@ class Container:
             has_new_limits = task.spec.resources == self.service.spec.task.resources
             return has_new_limits and task.status.limits.version == task.limits_version
 
-        await self.wait_until(is_applied, timeout_s=PATIENCE_S)  # A silent node applies them when it returns.
+        # A timeout is not an error: an unresponsive node applies the limits when it reconnects.
+        await self.wait_until(is_applied, timeout_s=PATIENCE_S)
         if error := self.task.status.limits.error:
             await self.edit(lambda spec: spec.task.resources.CopyFrom(before.resources))
             raise FailedPrecondition(f"cannot update container {self.name}", error)
 
     async def suspend_restarts(self) -> None:
-        """Keeps the restart policy from applying to the next exit. It applies again from the next start."""
+        """Prevents the restart policy from restarting the container when it next exits.
+
+        The policy applies again once the container is started again.
+        """
         await self.edit(lambda spec: setattr(spec.task.standalone, "stays_stopped", True))
 
     async def wait_for_auto_removal(self) -> None:
-        """Waits until a ``--rm`` container that has exited is gone or has been restarted."""
+        """Waits until a ``--rm`` container that has exited is removed or restarted.
+
+        For a container without ``--rm``, it returns immediately.
+        """
         spec = self.service.spec.task
         if spec.standalone.auto_remove:
             await self.wait_until(lambda: self.service.spec.task.force_update != spec.force_update)
 
     async def edit(self, edit: Callable[[ServiceSpec], None]) -> None:
-        """Changes the spec, and waits until this view shows the change."""
+        """Calls `edit` to modify the container's spec in place, and stores the result.
+
+        It returns once the `service` attribute shows the change.
+        """
         written = (await Services(self._connection).edit(self.id, edit)).value
         await self.wait_until(lambda: self.service.meta.version_index >= written.meta.version_index)
 
@@ -352,10 +387,10 @@ class Container:
 
 @asynccontextmanager
 async def watch_container(connection: Connection, container_id: str) -> AsyncIterator[Container]:
-    """Yields a live view of the container with a full ID.
+    """Yields a `Container` that follows the container with the given full ID through a watch.
 
     Raises:
-        NotFound: it does not exist.
+        NotFound: the container does not exist.
     """
     kinds = [types.OBJECT_KIND_SERVICE, types.OBJECT_KIND_TASK]
     request = control.WatchRequest(kinds=kinds, filters=as_filters(service=container_id))

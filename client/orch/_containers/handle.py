@@ -1,4 +1,4 @@
-"""The handle for standalone containers."""
+"""The `client.containers` handle, which creates and finds standalone containers."""
 
 from __future__ import annotations
 
@@ -45,17 +45,19 @@ from orch_rpc.errors import (
 def container_spec(
     image: str, command: Sequence[str] = (), *, name: str = "", env: Mapping[str, str] | None = None
 ) -> ServiceSpec:
-    """Returns a spec for `Containers.create` with the defaults of ``docker run``. Edit it for other settings.
+    """Returns a container spec with the defaults of ``docker run``, to pass to `Containers.create`.
+
+    For other settings, edit the returned spec.
 
     Args:
         image: the image, which is pulled if no node has it.
         command: replaces the image's command, but not its entrypoint.
-        name: the container's name and DNS name. The default is random. In a team, use
-            `Containers.new_name`.
+        name: the container's name and DNS name. The default is a random name. A team member should pass the result of
+            `Containers.new_name` instead.
         env: environment variables.
 
     Raises:
-        InvalidArgument: `command` is a string.
+        InvalidArgument: `command` is a string instead of a list.
     """
     require_lists(command=command)
     variables = [f"{key}={value}" for key, value in (env or {}).items()]
@@ -64,16 +66,17 @@ def container_spec(
 
 
 class Containers:
-    """Standalone containers, which belong to no service. `Tasks` reads their logs and runs commands in them.
+    """Creates, runs and finds standalone containers, which are not part of a service.
 
-    A member of a team gets default names of that team, and a team's containers have their own default network.
+    To read their logs or run commands in them, use `Tasks`. For a team member, generated container names start with the
+    team's name. Each team has its own default network for containers.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def new_name(self) -> str:
-        """Returns a random name that this user may give to a container."""
+        """Returns a random container name that this user may use. For a team member, it starts with the team's name."""
         return random_name(await self._connection.team())
 
     async def run(
@@ -84,13 +87,14 @@ class Containers:
         env: Mapping[str, str] | None = None,
         input: bytes = b"",  # noqa: A002 -- as in subprocess.run
     ) -> ExecResult:
-        """Runs a container to its end on any node, removes it, and returns its exit code and output.
+        """Runs a container to completion on any node, removes it, and returns its exit code and output.
 
-        `input` is its standard input, and the other arguments are as in `container_spec`. Instead of them, pass a
-        spec as `image`, such as one from `like`.
+        `input` is sent to the container's standard input, and the other arguments are as in `container_spec`.
+        Alternatively, `image` can be a complete spec, such as the result of `like`; `command` and `env` are then
+        ignored.
 
         Raises:
-            ContainerNotStartedError: no node can run it, or its command could not be started.
+            ContainerNotStartedError: no node can run the container, or its command could not be started.
             ResourceExhausted: the output exceeds 16 MiB.
         """
         if isinstance(image, str):
@@ -109,16 +113,17 @@ class Containers:
     async def like(
         self, service: str, command: Sequence[str] = (), *, name: str = "", overrides: ServiceSpec | None = None
     ) -> ServiceSpec:
-        """Returns the spec of a one-off container for `run` or `create`, with the settings of a service.
+        """Returns the spec of a one-off container with the settings of a service, to pass to `run` or `create`.
 
-        It has the service's pinned image, environment, secrets, configs, networks, mounts, limits and placement, but
-        not its ports, routes, aliases, health check, hooks or restart policy.
+        The container gets the service's pinned image, environment, secrets, configs, networks, mounts, limits and
+        placement, but not its ports, routes, aliases, health check, hooks or restart policy.
 
         Args:
             service: the service's name or ID.
             command: replaces the service's command, but not its entrypoint.
             name: the container's name. The default is ``SERVICE-run-`` and a random suffix.
-            overrides: a `container_spec`, in place of `command`. Its settings win, except for its image and name.
+            overrides: a spec from `container_spec`, to use instead of `command`. Its settings take precedence over the
+                service's, but its image and name are ignored.
 
         Raises:
             NotFound: there is no such service.
@@ -138,17 +143,18 @@ class Containers:
     async def create(self, spec: ServiceSpec) -> AsyncIterator[Container]:
         """Creates a container from a `container_spec`, and yields it once it is ready for `Container.start`.
 
-        The container outlives the ``async with`` block.
+        The container is not removed when the ``async with`` block ends.
 
         Raises:
             AlreadyExists: the name is taken.
-            ContainerNotStartedError: it cannot run. It has already been removed.
-            OutcomeUnknown: contact was lost. The container may exist.
+            ContainerNotStartedError: the container cannot run, and has been removed again.
+            OutcomeUnknown: contact with the managers was lost. The container may exist.
         """
         request = CreateRequest(spec=Spec(service=spec))
         publish_exposed_ports(request.spec.service)
         for attachment in request.spec.service.task.networks:
-            if attachment.target == defaults.STANDALONE_NETWORK:  # Finding the owner lists all teams.
+            # Look up the owner only for the default network, because the lookup lists all teams.
+            if attachment.target == defaults.STANDALONE_NETWORK:
                 owner = await expected_owner(self._connection, spec)
                 attachment.target = await resolve_network(self._connection, attachment.target, owner)
         try:
@@ -176,19 +182,26 @@ class Containers:
             yield container
 
     async def _publish_image_ports(self, container: Container) -> None:
-        """Completes ``-P`` once the node has the image. The ports are admitted like any others."""
+        """Publishes the ports that the container's image exposes, as ``docker run -P`` does.
+
+        These ports are known only once the node has the image. They are added by an update of the spec, so they pass
+        the same admission checks as any other port.
+        """
         [image] = await Images(self._connection).inspect(container.task.status.image_id, node=container.task.node_id)
         exposed = Document(json.loads(image.config_json)).child("config").child("ExposedPorts").raw
 
         def edit(spec: ServiceSpec) -> None:
             if publish_exposed_ports(spec, exposed):
-                spec.task.force_update += 1  # The run that has been prepared lacks these ports.
+                spec.task.force_update += 1  # The task that has been prepared lacks these ports, so replace it.
 
         await container.edit(edit)
         await container.prepare()
 
     async def remove_if_stopped(self, container: str | Task) -> bool:
-        """Removes a container unless it is running, even across a change of leader. Returns whether it is gone."""
+        """Removes a container unless it is running, and returns whether the container is gone.
+
+        The removal is retried if a change of leader interrupts it.
+        """
 
         async def attempt() -> bool:
             with suppress(NotFound):
@@ -218,7 +231,7 @@ class Containers:
             yield found
 
     async def find_id(self, reference: str) -> str | None:
-        """Returns the full ID of the container with a name, ID or task ID, or None if there is none."""
+        """Returns the full ID of a container, given its name, its ID or a task's ID, or None if there is no match."""
         with suppress(NotFound):
             service = await Services(self._connection).get(reference)
             if is_standalone(service):
@@ -232,30 +245,39 @@ class Containers:
     async def connect(self, target: str, network: str | NetworkAttachmentConfig) -> Service:
         """Connects a container or a service to a network.
 
-        A service begins a rolling update. A container keeps running, and the change is in effect on return.
+        For a service, this starts a rolling update. A container keeps running, and is connected by the time the call
+        returns.
 
         Args:
             target: the name or ID of a container or service.
-            network: a name or ID, or an attachment that also has aliases or addresses.
+            network: the network's name or ID, or a `NetworkAttachmentConfig` to also set aliases or addresses.
 
         Returns:
-            The container or service as it was before.
+            The container or service as it was before the change.
 
         Raises:
-            AlreadyExists: it is already connected.
-            FailedPrecondition: its networks cannot be changed, or the node could not apply the change.
+            AlreadyExists: the target is already connected to the network.
+            FailedPrecondition: the target's network mode rules out other networks, or the node could not apply the
+                change.
         """
         attachment = NetworkAttachmentConfig(target=network) if isinstance(network, str) else copy.copy(network)
         return await self._set_attachment(target, attachment.target, attachment)
 
     async def disconnect(self, target: str, network: str) -> Service:
-        """Undoes `connect`, in the same way. Raises `FailedPrecondition` if the target is not connected."""
+        """Disconnects a container or a service from a network, and returns it as it was before the change.
+
+        As with `connect`, a service starts a rolling update, and a container keeps running.
+
+        Raises:
+            FailedPrecondition: the target is not connected to the network.
+        """
         return await self._set_attachment(target, network, None)
 
     async def _set_attachment(self, target: str, reference: str, attachment: NetworkAttachmentConfig | None) -> Service:
         service = await Services(self._connection).get(await self.find_id(target) or target)
         if service.spec.task.container.namespaces.network == NONE and reference in (NONE, LOCAL_NETWORKS[NONE].id):
-            return service  # Tools that recreate a container disconnect and connect each network that it shows.
+            # Accept "none" as a no-op: tools that recreate a container disconnect and reconnect every network it shows.
+            return service
         reference = await resolve_network(self._connection, reference, service.team)
         network = await Networks(self._connection).get(reference)
         if attachment is not None:
@@ -265,7 +287,11 @@ class Containers:
 
 
 def _release_advice(service: Service) -> str:
-    """Only a release that has failed is worth undoing for the sake of a container."""
+    """Returns the advice for a user who runs a one-off container from a service whose new revision is not stable.
+
+    It suggests a rollback only if the release has failed. A release that is still in progress is not worth undoing for
+    the sake of a container.
+    """
     name = service.spec.annotations.name
     if service.rollout_phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
         return f"for the stable revision, first run: orch service rollback {name}"

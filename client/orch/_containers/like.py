@@ -1,4 +1,4 @@
-"""Derives a one-off container from a service, as ``docker compose run`` does."""
+"""Derives the spec of a one-off container from a service, as ``docker compose run`` does."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 
 
 def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
-    """Returns the spec of a container with a service's settings. Those that a container's spec sets replace them."""
+    """Returns the spec of a one-off container that has a service's settings, except where `overrides` sets its own."""
     spec = copy.deepcopy(overrides)
     model = service.spec.task
     task = spec.task
     task.standalone.like_service_id = service.id
-    # The stack's registry credentials apply.
+    # Label the container with the service's stack, so that the stack's registry credentials apply to it.
     if stack := service.spec.annotations.labels.get(NAMESPACE_LABEL):
         spec.annotations.labels[NAMESPACE_LABEL] = stack
     task.container.CopyFrom(_container(model.container, overrides.task.container))
@@ -40,7 +40,11 @@ def spec_like(service: Service, overrides: ServiceSpec) -> ServiceSpec:
 
 
 def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
-    """Merges overrides into a service's container. `MergeFrom` appends, so replaced items are removed first."""
+    """Returns a copy of a service's container spec (`model`) with `overrides` merged in, for a one-off container.
+
+    The service's TTY, standard input, health check, hooks and pull policy are not inherited. Protobuf's `MergeFrom`
+    appends to lists, so the list items that an override replaces are removed first.
+    """
     container, given = copy.deepcopy(model), copy.deepcopy(overrides)
     for name in ("tty", "open_stdin", "healthcheck", "post_start", "pre_stop", "pull_policy"):
         container.ClearField(name)
@@ -52,7 +56,8 @@ def _container(model: ContainerSpec, overrides: ContainerSpec) -> ContainerSpec:
     given.ClearField("image")
     if given.pull_policy == "always":
         container.ClearField("image_digest")
-    if given.privileges.allow_new_privileges:  # the default
+    # True is the default of a container's spec, so it must not override the service's setting.
+    if given.privileges.allow_new_privileges:
         given.privileges.ClearField("allow_new_privileges")
     replaced = {*(entry.partition("=")[0] for entry in given.env), *(item.variable for item in given.secret_env)}
     container.env[:] = [entry for entry in container.env if entry.partition("=")[0] not in replaced]
@@ -77,7 +82,10 @@ def _drop_replaced(items: MutableSequence[Any], given: MutableSequence[Any], key
 
 
 def _join_networks(task: TaskSpec, model: TaskSpec) -> None:
-    """Replaces the default network with the service's networks, without the service's aliases and addresses."""
+    """Replaces a one-off container's default network with the networks of the service that it is derived from.
+
+    The service's aliases and addresses are not copied.
+    """
     aliases = task.networks.pop().aliases
     for each in model.networks:
         task.networks.add(

@@ -21,7 +21,11 @@ from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
 
 async def expected_owner(connection: Connection, spec: ServiceSpec) -> str:
-    """Returns who will own a container. An administrator gives it to a team by its name, or by that of its stack."""
+    """Returns the team that will own a new container, or an empty string if the administrators will own it.
+
+    A team member's container belongs to the member's team. An administrator's container belongs to a team if the name
+    of its stack, or else its own name, is one of that team's names.
+    """
     if team := await connection.team():
         return team
     teams = {summary.team.name: summary.team for summary in await Teams(connection).list()}
@@ -29,9 +33,10 @@ async def expected_owner(connection: Connection, spec: ServiceSpec) -> str:
 
 
 async def resolve_network(connection: Connection, reference: str, owner: str) -> str:
-    """Returns a reference unchanged, unless it selects the default network, which is then created if necessary.
+    """Resolves a reference to the default network to the name of `owner`'s default network, and creates it if needed.
 
-    Each owner of containers has a default network of its own.
+    The administrators and each team have their own default network for containers. Any other reference is returned
+    unchanged.
     """
     if reference != defaults.STANDALONE_NETWORK:
         return reference
@@ -48,7 +53,14 @@ async def resolve_network(connection: Connection, reference: str, owner: str) ->
 async def set_attachment(
     connection: Connection, service: Service, network: Network, attachment: types.NetworkAttachmentConfig | None
 ) -> None:
-    """Adds an attachment to a network, or removes it if `attachment` is None."""
+    """Connects a container or service to a network, or disconnects it if `attachment` is None.
+
+    For a standalone container, it also waits until the node has applied the change.
+
+    Raises:
+        AlreadyExists: the container or service is already connected.
+        FailedPrecondition: it has a network mode, it is not connected, or the node has not applied the change.
+    """
     name = service.spec.annotations.name
     network_name = network.spec.annotations.name
     what = f"cannot connect {name} to {network_name}" if attachment else f"cannot disconnect {name} from {network_name}"
@@ -65,7 +77,7 @@ async def set_attachment(
             spec.task.networks.remove(existing)
         else:
             raise FailedPrecondition(what, "it is not connected")
-        # A container that has not been started is prepared again.
+        # A container that is prepared but not started needs a new task with the new networks.
         if spec.standalone_state == types.TASK_STATE_READY:
             spec.task.force_update += 1
 

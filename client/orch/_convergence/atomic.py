@@ -1,4 +1,4 @@
-"""Follows an atomic release, which the leader rolls back if it fails."""
+"""Follows the progress of an atomic release: a deploy that the leader rolls back entirely if it fails."""
 
 from __future__ import annotations
 
@@ -15,12 +15,16 @@ from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, AtomicRelease, Relea
 from orch_rpc.errors import Unavailable
 
 POLL_S: Final = 1.0
-#: How long after the time limit the leader may take to decide. A new leader first waits for the nodes.
+#: How long to wait beyond the timeout for the leader to decide whether the release has failed. A new leader first waits
+#: for the nodes to reconnect.
 _DECISION_WAIT_S: Final = 45
 
 
 def atomic_of(stack: Stack, number: int) -> AtomicRelease:
-    """Returns what the leader has stored about an atomic release."""
+    """Returns the stored atomic state of a stack's release `number`, such as its failure.
+
+    The result is an empty message if the release is not atomic, or is not in the stack's history.
+    """
     for release in (stack.current, *stack.history):
         if release.number == number:
             return release.atomic
@@ -33,13 +37,16 @@ async def follow_atomic(
     number: int,
     timeout_s: float,
 ) -> AsyncGenerator[Progress]:
-    """Yields the progress of a release until it has converged or the leader has given it up.
+    """Yields the progress of an atomic release until it has converged or the leader has decided to roll it back.
+
+    An ordinary wait would mistake a successful rollback for a successful release, so this function also polls the stack
+    for the leader's decision.
 
     Args:
-        follow: starts an ordinary wait with a time limit. That would take the rollback's success for the release's.
-        read: returns the stack.
-        number: the release.
-        timeout_s: the time limit.
+        follow: starts an ordinary wait with the given timeout in seconds.
+        read: returns the current state of the stack.
+        number: the number of the release.
+        timeout_s: the timeout of the release. The leader gets `_DECISION_WAIT_S` more to decide.
     """
     end_s = time.monotonic() + timeout_s + _DECISION_WAIT_S
     read_at_s = 0.0
@@ -51,7 +58,7 @@ async def follow_atomic(
                     stack = await read()
                 elif time.monotonic() >= read_at_s:
                     read_at_s = time.monotonic() + POLL_S
-                    with suppress(Unavailable):  # the wait reports that
+                    with suppress(Unavailable):  # The wait itself reports an outage.
                         stack = await read()
                 atomic = atomic_of(stack, number)
                 if atomic.HasField("failure"):
@@ -70,7 +77,10 @@ async def follow_atomic(
 
 
 def _given_up(progress: Progress, failure: ReleaseFailure) -> Progress:
-    """Keeps only the service that has failed. The progress of the others may be that of the rollback."""
+    """Returns the final progress of a failed atomic release, with the outcome `Outcome.ROLLED_BACK`.
+
+    Only the failed service is listed, because the progress of the other services may already describe the rollback.
+    """
     failed = ServiceConvergence.FAILED
     unknown = without_tasks(failure.service, failed)
     service = next((each for each in progress.services if each.name == failure.service), unknown)

@@ -1,7 +1,8 @@
-"""Adjusts the progress of services for their ``depends_on``. No I/O.
+"""Adjusts the progress of services for their ``depends_on`` relationships. It does no I/O.
 
-`evaluation` looks at each service alone. A service that waits may be blocked by a dependency that has stalled or awaits
-promotion, and a service that others need to complete has not converged while it runs.
+The `evaluation` module looks at each service in isolation, which misses two cases. A waiting service may be blocked by
+a dependency that has stalled or awaits promotion. And a running service has not converged if other services wait for it
+to complete.
 """
 
 from __future__ import annotations
@@ -21,13 +22,17 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
 
 
 def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
-    """Returns the progress in ``own``, adjusted for services that must complete and for blocked dependants."""
+    """Returns the progress of services after taking their ``depends_on`` relationships into account.
+
+    `own` is the progress of each service in isolation, by name. A service that must complete stays WORKING while it
+    runs. A waiting service becomes BLOCKED or AWAITS_PROMOTION if a dependency is stalled or awaits promotion.
+    """
     found = dict(own)
     by_name = {service.spec.annotations.name: service for service in services if not service.pending_delete}
     _await_completions(by_name, found)
     waiting = {name for name, progress in found.items() if progress.status is ServiceConvergence.WAITING}
     for name, progress in found.items():
-        # The canary may belong to a service that this wait does not follow.
+        # Use the leader's wait reason, because the dependency with the canary may not be part of this wait.
         wait = by_name.get(name, Service()).wait
         is_behind_canary = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
         has_ready_canaries = progress.canaries is not None and progress.status is ServiceConvergence.CONVERGED
@@ -52,12 +57,15 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
 
 
 def _is_still_stopped(dependency: Service | None) -> bool:
-    """Returns False if a dependency is known to have been started, which its dependents learn a moment later."""
+    """Returns whether a dependency is still stopped, or is unknown (None).
+
+    The services that depend on it keep their old wait reason for a moment after it has been started.
+    """
     return dependency is None or is_stopped(dependency)
 
 
 def _await_completions(services: Mapping[str, Service], found: dict[str, ServiceProgress]) -> None:
-    """Keeps a running service from counting as converged while another one needs it to complete."""
+    """Changes a running service in `found` from CONVERGED to WORKING if another service waits for it to complete."""
     for service in services.values():
         for dependency in service.spec.depends_on:
             name = dependency.service

@@ -1,11 +1,11 @@
-"""Computes the progress of a deploy from its services and tasks. No I/O.
+"""Computes the progress of a deploy by counting each service's tasks. It does no I/O.
 
 A service has converged when the desired number of tasks are RUNNING with the current spec, all other tasks have exited,
 and no update is in progress (SwarmKit's ``design/task_model.md``).
 
-Counting tasks shows how far a service has come, but not whether a release has worked. The leader evaluates that, and
-`rollout_status` combines the two. Here a task is *live* until it is told to stop, and *current* if it has the present
-spec.
+Counting tasks shows how far a service has come, but not whether a release has succeeded. The leader evaluates that, and
+the `rollout_status` module combines the two results. In this module, a task is *live* until it is told to stop, and
+*current* if it was created from the service's latest spec.
 """
 
 from __future__ import annotations
@@ -66,10 +66,13 @@ _BY_UPDATE: Final = {
 
 
 def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
-    """Returns the progress of a service, given all its tasks, including old ones, and the nodes that are down."""
+    """Returns the progress of one service, without regard to its dependencies.
+
+    `tasks` are all of the service's tasks, including old ones, and `down` has the nodes that are down, by ID.
+    """
     if is_stopped(service) and not service.reconcile_error:
         return _evaluate_stop(service, tasks, down)
-    if is_scheduled(service) and not service.reconcile_error:  # no change waits for its runs
+    if is_scheduled(service) and not service.reconcile_error:  # A wait never includes the runs of a scheduled job.
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
         status = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
         progress = without_tasks(service.spec.annotations.name, status, describe_schedule(service))
@@ -83,7 +86,8 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
     unfinished = [task for task in tasks if is_on_node(task)]
     if away := [task for task in unfinished if task.node_id in down and task.desired_state <= TASK_STATE_RUNNING]:
         progress = _with_unreachable(progress, service, tasks, away, down)
-    # A job that has converged should have no task left, whatever the orchestrator has told it so far.
+    # A job that has converged should have no tasks left on nodes, so wait for any that remain, even if the orchestrator
+    # has not told them to stop yet.
     is_over = is_job(service) and progress.status is ServiceConvergence.CONVERGED
     stopping = [task for task in unfinished if (is_over or is_stopping(task)) and task.node_id not in down]
     if stopping and progress.status in (ServiceConvergence.CONVERGED, *STALLED):
@@ -107,7 +111,7 @@ def _evaluate_stop(service: Service, tasks: Sequence[Task], down: Mapping[str, N
 
 
 def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
-    """Returns the progress of a removed service that still exists."""
+    """Returns the progress of a service that is being removed, with the tasks that have yet to stop as the reason."""
     left = [task for task in tasks if is_on_node(task) and task.node_id not in down]
     running = count_tasks(service, tasks, down).running
     status = ServiceConvergence.FAILED if service.reconcile_error else ServiceConvergence.WORKING
@@ -116,14 +120,14 @@ def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str,
 
 
 def waiting_to_stop(tasks: Sequence[Task]) -> str:
-    """Returns the reason for a wait that lasts until these tasks have exited."""
+    """Returns a progress message such as "waiting for web.1 to stop", which includes the tasks' longest stop delay."""
     delay_ms = max((fixed_stop_delay_ms(task) or 0 for task in tasks), default=0)
     delay = f" after a stop delay of {delay_ms / 1000:g} s" if delay_ms else ""
     return f"waiting for {one_or_count([*map(short_name, tasks)])} to stop{delay}"
 
 
 def one_or_count(names: Sequence[str]) -> str:
-    """Returns the name of a single task, or the number of several."""
+    """Returns the task's name if there is exactly one name, and otherwise a count such as "3 tasks"."""
     return names[0] if len(names) == 1 else f"{len(names)} tasks"
 
 
@@ -138,10 +142,14 @@ def _with_counts(
 def _with_unreachable(
     progress: ServiceProgress, service: Service, tasks: Sequence[Task], away: Sequence[Task], down: Mapping[str, Node]
 ) -> ServiceProgress:
-    """Ends the wait if nothing is missing but tasks that keep their slots on nodes that are down."""
+    """Marks a WORKING service as UNREACHABLE if it waits only for tasks on nodes that are down.
+
+    `away` are the service's live tasks on such nodes. They keep their slots and are not replaced, so the wait can end.
+    In any other case, `progress` is returned unchanged.
+    """
     if progress.status is not ServiceConvergence.WORKING:
         return progress
-    # An update replaces an old task wherever it is, unless its slot is the node itself.
+    # An update replaces an outdated task even if its node is down, except in a global service, whose slot is the node.
     stay = {task.id for task in away if is_global(service) or is_current(task, service)}
     others = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING and task.id not in stay]
     settled = 0 if is_job(service) else progress.up_to_date  # A running task of a job has yet to complete.
@@ -155,11 +163,11 @@ def _with_unreachable(
 
 @dataclass(frozen=True, slots=True)
 class _Replicas:
-    """The tasks of a service that is not a job, sorted by what they mean for a wait."""
+    """The tasks of a service that is not a job, grouped into the categories that decide whether it has converged."""
 
-    #: Those that have not been told to stop.
+    #: The tasks that have not been told to stop.
     live: list[Task]
-    #: Those that have.
+    #: The tasks that have been told to stop.
     ended: list[Task]
     #: The live tasks that no rollout will replace.
     current: list[Task]
@@ -167,7 +175,7 @@ class _Replicas:
     running: int
     #: The completed tasks that the restart policy will not replace.
     done: list[Task]
-    #: The failed tasks that it will not replace.
+    #: The failed tasks that the restart policy will not replace.
     exhausted: list[Task]
 
 
@@ -207,7 +215,8 @@ def _evaluate_replicas(service: Service, tasks: Sequence[Task], down: Mapping[st
         is_broken = replicas.exhausted or any(_is_broken(task, replicas.ended) for task in replicas.live)
         status = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
     elif awaits_promotion(service) and _is_canary_settled(service, replicas, desired):
-        status = ServiceConvergence.CONVERGED  # until `apply_dependencies`, so that the canaries are monitored
+        # `apply_dependencies` changes this to AWAITS_PROMOTION, but only after the canaries have been monitored.
+        status = ServiceConvergence.CONVERGED
     else:
         status = _status(service, replicas, desired)
     serves_latest = replicas.running or not has_fallback(service)
@@ -230,7 +239,10 @@ def _served_endpoint(service: Service) -> Endpoint:
 
 
 def _stable_endpoint(service: Service) -> Endpoint:
-    """Returns the endpoint of a service whose new revision does not run, so that its ports lead to the old targets."""
+    """Returns a service's endpoint, with each published port pointing to the target port of the stable revision.
+
+    This is what users can reach while no task of the new revision is running.
+    """
     endpoint = _served_endpoint(service)
     stable = service.previous.spec.endpoint
     targets = {port_name(port): port.target_port for port in numbered_ports(service, stable.ports)}
@@ -240,14 +252,17 @@ def _stable_endpoint(service: Service) -> Endpoint:
 
 
 def _is_broken(task: Task, ended: list[Task]) -> bool:
-    """Returns whether a live task has no node, or has yet to start after a crash."""
+    """Returns whether a live task cannot be placed on a node, or replaces a crashed task and has yet to start."""
     if task.status.state == TASK_STATE_RUNNING or not task.restart_count:
         return is_unplaced(task)
     return is_unplaced(task) or not is_periodic(task, [each for each in ended if slot_of(each) == slot_of(task)])
 
 
 def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> bool:
-    """Returns whether the canaries run. It does not wait for stable tasks that fail, which the update may fix."""
+    """Returns whether a service's canaries are all running, beside the expected number of stable tasks.
+
+    Stable tasks that are being restarted after a failure are not waited for, because the update may be their fix.
+    """
     wanted, are_additional = canary_count(service, desired)
     stable = [task for task in replicas.live if task.spec_version == service.previous.spec_version]
     if any(task.status.state != TASK_STATE_RUNNING and not task.restart_count for task in stable):
@@ -255,7 +270,8 @@ def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> b
     canaries = replicas.running + len(replicas.done)
     if canaries < len(replicas.live) - len(stable):
         return False
-    # Paused nodes count as desired, but get no canary. A sidecar has as many canaries as its main service.
+    # The exact number is unknown here: paused nodes count as desired but get no canary, and a sidecar has as many
+    # canaries as its main service.
     if is_global(service) or service.rolls_with_pod:
         return canaries > 0 or desired == 0
     if canaries != wanted:
@@ -297,7 +313,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
 
 
 def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
-    """Returns the reason and task ID for the latest of several permanently failed tasks."""
+    """Returns a failure message and the task's ID for the most recent of the tasks that will not be restarted."""
     last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
     why = _status_text(last)
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
@@ -322,27 +338,31 @@ def _status(service: Service, replicas: _Replicas, desired: int) -> ServiceConve
 
 
 def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bool:
-    """Returns whether all tasks exist, and those that do not run yet cannot be placed."""
+    """Returns whether a service lacks only nodes: all its tasks exist, and those not yet running cannot be placed."""
     awaited = replicas.live
     tolerated = 0
     if service.update_status.state == UpdateState.UPDATE_STATE_UPDATING and not has_canary(service):
         # An old task without a node is no obstacle to the rollout that will replace it.
         awaited = replicas.current
-        # Nor does the rollout wait for the replicas that would have no node under the earlier revision either.
+        # The rollout also tolerates as many unplaced replicas as the previous revision would have had.
         tolerated = service.update_status.unplaced_before
     missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
     return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:
-    """Returns the most useful reason why a service has not converged, and the ID of the failed task, if any."""
+    """Returns the most useful explanation of why a service has not converged, and the ID of the failed task.
+
+    Either string is empty if there is no explanation or no failed task.
+    """
     if is_waiting(service) and service.update_status.state not in PAUSED:
         return service.wait.message, ""
     if service.update_status.state in _BY_UPDATE:
         failed = _newest_failure(ended, None)
         reason = service.update_status.message or "the update did not succeed"
         is_paused = _BY_UPDATE[service.update_status.state] is ServiceConvergence.PAUSED
-        # After a pause, the task at fault has the current spec. After a rollback, it has the abandoned one.
+        # Name only the task that caused it: after a pause that task has the current spec, and after a rollback it has
+        # the abandoned spec.
         if failed and failed.status.error and is_current(failed, service) == is_paused:
             reason += f" ({short_name(failed)} failed: {failed.status.error})"
         return reason, failed.id if failed else ""
@@ -352,7 +372,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     slots = {slot_of(task) for task in waiting}
     # Failures of earlier revisions are irrelevant.
     failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
-    # A task that went with its node does not explain why its replacement has none.
+    # A task that was lost with its node does not explain why its replacement cannot be placed.
     is_old_news = failed is not None and failed.status.reason in _LOSSES and any(map(is_unplaced, waiting))
     if failed is not None and not is_old_news:
         why = _status_text(failed)
@@ -372,7 +392,10 @@ def _status_text(task: Task) -> str:
 
 
 def _severity(task: Task) -> tuple[bool, bool, int]:
-    """Ranks waiting tasks: errors highest, then unplaced tasks, then those in the earliest state."""
+    """Returns a sort key for choosing which waiting task to report.
+
+    Tasks with an error rank highest, then tasks that cannot be placed, and then tasks in the earliest state.
+    """
     return bool(task.status.error), is_unplaced(task), -task.status.state
 
 
@@ -387,7 +410,7 @@ def _newest_failure(tasks: Iterable[Task], slots: set[Slot] | None) -> Task | No
 
 
 def short_name(task: Task) -> str:
-    """Returns a task's name without that of its stack, such as ``web.2``."""
+    """Returns a task's name without the stack's prefix, such as ``web.2``."""
     name = slot_name(task)
     stack = task.service_labels.get(NAMESPACE_LABEL, "")
     return name.removeprefix(f"{stack}_") if stack else name
@@ -396,7 +419,10 @@ def short_name(task: Task) -> str:
 def evaluate_services(
     services: Iterable[Service], tasks: Mapping[str, Sequence[Task]], down: Mapping[str, Node] = NONE_DOWN
 ) -> dict[str, ServiceProgress]:
-    """Returns the progress of each service that is not being removed, by name; ``tasks`` are by service ID."""
+    """Returns the progress of each service that is not being removed, by service name.
+
+    `tasks` maps a service's ID to its tasks.
+    """
     desired = [service for service in services if not service.pending_delete]
     ordered = sorted(desired, key=lambda service: service.spec.annotations.name)
     return {each.spec.annotations.name: evaluate_service(each, tasks.get(each.id, ()), down) for each in ordered}

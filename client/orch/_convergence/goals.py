@@ -1,8 +1,8 @@
-"""What a wait is for: services that converge or disappear, or nodes that become empty. No I/O.
+"""Defines the goals of a wait: services that must converge or disappear, or nodes that must be drained. It does no I/O.
 
-The rules in `evaluation` ask whether a service runs its latest spec. A drain or a change of scale asks less: a paused
-update, for example, is not its concern. So each goal shows those rules a *view*, which is a copy of the service and its
-tasks without what it does not wait for.
+The rules in the `evaluation` module check whether a service runs its latest spec. A drain or a scaling needs less than
+that: a paused update, for example, is irrelevant to it. Each goal therefore applies those rules to a *view*, which is a
+copy of the service and its tasks without the aspects that the goal does not wait for.
 """
 
 from __future__ import annotations
@@ -36,12 +36,14 @@ from orch_proto.types_pb2 import (
 
 
 class Goal:
-    """Services that are to converge, and others that are to disappear.
+    """The condition that a wait checks: some services must converge, and removed services must disappear.
+
+    Subclasses define the conditions for scaling, draining and rebalancing.
 
     Args:
-        names: the full names of the services that are to converge.
-        since_unix_ms: when the change began. Earlier rollbacks and crashes are ignored.
-        removed: the IDs of the services, or of the stack, that are to disappear.
+        names: the full names of the services that must converge.
+        since_unix_ms: when the awaited change began. Earlier rollbacks and crashes are ignored.
+        removed: the IDs of the services, or of the stack, that must disappear.
     """
 
     def __init__(self, names: Collection[str], since_unix_ms: int, removed: Collection[str] = ()) -> None:
@@ -74,15 +76,15 @@ class Goal:
         return self._status_reader.evaluate(services, tasks, state.down, now_ms=now_ms)
 
     def concerns(self, task: Task) -> bool:
-        """Returns whether a task belongs to what is awaited."""
+        """Returns whether a task belongs to one of the services that this goal waits for."""
         return task.service_name in self._names or task.service_id in self._removed or task.stack_id in self._removed
 
     def must_stop(self, task: Task) -> bool:
-        """Returns whether the end of a task is the purpose of the change, rather than a step in replacing it."""
+        """Returns whether stopping the task is the purpose of the change, rather than a step in replacing the task."""
         return task.desired_state == TASK_STATE_REMOVE
 
     def stop_first_reasons(self, state: StackState) -> dict[str, str]:
-        """Returns why the change could not follow ``order: start-first``, by service name."""
+        """Returns why an update stopped an old task first despite ``order: start-first``, by service name."""
         return {
             task.service_name: task.stop_first_reason
             for service_id in state.services
@@ -91,7 +93,10 @@ class Goal:
         }
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
-        """Returns a service and its tasks without what this goal does not wait for."""
+        """Returns the service and tasks to evaluate, without the aspects that this goal does not wait for.
+
+        The base class hides only a rollback that had completed before the change began.
+        """
         return self._without_old_rollback(stored), tasks
 
     def _without_old_rollback(self, service: Service) -> Service:
@@ -103,7 +108,7 @@ class Goal:
 
 
 class ScaleGoal(Goal):
-    """Services that are to reach their replica counts. A rollout that waits or is paused does not prevent that."""
+    """The goal of scaling: services must reach their replica counts, even if a rollout is waiting or paused."""
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         is_paused_or_waiting = has_fallback(stored) and (
@@ -117,19 +122,19 @@ class ScaleGoal(Goal):
             _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
             if are_additional:
                 tasks = [task for task in tasks if not belongs_to(task, stored)]
-        # A task of the new revision matters only where it has taken the slot.
+        # Ignore a task of the new revision if an older task is still live in its slot.
         kept = {slot_of(task) for task in tasks if _is_live(task) and not belongs_to(task, stored)}
         tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]
         return service, [_as_current(task, service) if _is_live(task) else task for task in tasks]
 
 
 class DrainGoal(Goal):
-    """Nodes that are to become empty, and the replacements of their tasks, which are to run.
+    """The goal of a drain: the nodes' tasks must have stopped, and their replacements must be running.
 
     Args:
-        node_ids: the drained nodes.
-        services: the IDs of the services that have to leave them, from `moving_services`.
-        since_unix_ms: as in `Goal`.
+        node_ids: the IDs of the drained nodes.
+        services: the IDs of the services that must leave those nodes, from `moving_services`.
+        since_unix_ms: when the drain began. Earlier crashes are ignored.
     """
 
     def __init__(self, node_ids: Collection[str], services: Collection[str], since_unix_ms: int) -> None:
@@ -138,7 +143,7 @@ class DrainGoal(Goal):
         self._services = frozenset(services)
 
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
-        """Returns the progress of each service that has to move, ordered by name."""
+        """Returns the progress of each service that must leave the drained nodes, ordered by name."""
         stored = [service for service in state.services.values() if service.id in self._services]
         progress = self._evaluate_views(stored, state, now_ms)
         found = {each.name: replace(each, unfinished=False) for each in progress}
@@ -147,7 +152,8 @@ class DrainGoal(Goal):
             left = [task for task in state.tasks_of(service.id) if task.node_id in self._node_ids and is_on_node(task)]
             left = [task for task in left if task.node_id not in state.down]
             if left and not service.reconcile_error:
-                # During a graceful replacement, the delay is that of the new task.
+                # In a graceful replacement, the old task waits for the new task, so keep the reason why the new task is
+                # not running yet.
                 reason = found[name].reason if all(task.graceful_replacement_since_unix_ms for task in left) else ""
                 reason = reason or waiting_to_stop(left)
                 found[name] = replace(found[name], status=ServiceConvergence.WORKING, reason=reason)
@@ -160,15 +166,18 @@ class DrainGoal(Goal):
         return task.node_id in self._node_ids
 
     def must_stop(self, task: Task) -> bool:
-        """Returns whether a task is on a drained node."""
+        """Returns whether a task is on a drained node, where stopping it is the purpose of the change."""
         return self.concerns(task)
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
-        """Returns a service without what a drain does not wait for: updates, dependencies and the end of a job."""
+        """Returns a copy of a service and its tasks that hides what a drain does not wait for.
+
+        A drain does not wait for updates, for dependencies or for a job to complete.
+        """
         service = Service(
             id=stored.id, spec=stored.spec, spec_version=stored.spec_version, reconcile_error=stored.reconcile_error
         )
-        service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # whatever has become of its last change
+        service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # Ignore the result of the service's last rollout.
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.stopped_since_unix_ms = stored.stopped_since_unix_ms
         service.spec.ClearField("depends_on")
@@ -176,7 +185,8 @@ class DrainGoal(Goal):
         service.spec.update.monitor_ms = min(monitor_ms(stored.spec.update), defaults.UPDATE_MONITOR_MS)
         replicas = desired_tasks(stored) or 0
         _, are_additional = canary_count(stored, replicas)
-        if stored.rolls_with_pod:  # the settings are its main service's
+        # A sidecar's canary settings are those of its main service, so infer the answer from the tasks.
+        if stored.rolls_with_pod:
             are_additional = len({(task.slot, task.spec_version) for task in tasks if _is_live(task)}) >= 2 * replicas
         if has_canary(stored) and not is_global(stored) and are_additional:
             # Additional canaries share the slots of the stable tasks. Here they count as further replicas.
@@ -191,14 +201,17 @@ class DrainGoal(Goal):
 
 
 class RebalanceGoal(Goal):
-    """Moves that are to finish, and their services, which are to converge. An abandoned move is a failure."""
+    """The goal of a rebalance: the planned task moves must finish, and their services must converge.
+
+    An abandoned move counts as a failure.
+    """
 
     def __init__(self, moves: Sequence[PlannedMove], since_unix_ms: int) -> None:
         super().__init__({move.service_name for move in moves}, since_unix_ms)
         self._task_ids = {move.task_id for move in moves}
 
     def evaluate(self, state: StackState, now_ms: int) -> list[ServiceProgress]:
-        """Returns the progress of each service that has moves, ordered by name."""
+        """Returns the progress of each service that has tasks to move, ordered by name."""
         found = {each.name: each for each in super().evaluate(state, now_ms)}
         for service in state.services.values():
             if _name(service) not in found or service.reconcile_error:
@@ -209,7 +222,7 @@ class RebalanceGoal(Goal):
             if left := sorted(filter(is_moving, planned), key=lambda task: (task.move.state == QUEUED, task.slot)):
                 reason = f"moving {short_name(left[0])} to {left[0].move.node_name} ({len(left)} left)"
                 found[name] = replace(found[name], status=ServiceConvergence.WORKING, reason=reason, failing_task="")
-            elif planned:  # They neither move nor have been told to stop, so their moves were abandoned.
+            elif planned:  # These tasks are not moving and have not been told to stop, so their moves were abandoned.
                 slots = {task.slot for task in planned}
                 reason = "; ".join(f"{short_name(task)} keeps running: {describe(task.move)}" for task in planned[:3])
                 new = [task for task in tasks if task.slot in slots and task.move.state == ARRIVING]
@@ -221,16 +234,19 @@ class RebalanceGoal(Goal):
 
 
 def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Task]]) -> set[str]:
-    """Returns the IDs of the services that still have a task on drained nodes, or have yet to run its replacement.
+    """Returns the IDs of the services that a drain must still wait for.
+
+    Such a service has a task on a drained node, or had a task there whose replacement has not run yet.
 
     Args:
-        on_nodes: all tasks of the nodes, including finished ones.
-        tasks: all tasks of their services, by service ID.
+        on_nodes: all tasks of the drained nodes, including finished tasks.
+        tasks: all tasks of the services of `on_nodes`, by service ID.
     """
 
     def is_replaced(old: Task) -> bool:
         later = [task for task in tasks.get(old.service_id, ()) if _created(task) > _created(old)]
-        # A task that is never restarted leaves its slot empty, and the lowest empty slot is filled instead.
+        # The replacement may be in another slot: a task that is never restarted leaves its slot empty, and the lowest
+        # empty slot is filled first.
         successors = [task for task in later if task.slot == old.slot] or later
         if not successors:
             return old.HasField("job_iteration")
@@ -246,7 +262,11 @@ def moving_services(on_nodes: Collection[Task], tasks: Mapping[str, Sequence[Tas
 
 
 def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) -> bool:
-    """Returns whether the leader will remove a stack's pruned services without further help."""
+    """Returns whether a stack's release is about to succeed, after which the leader removes its pruned services.
+
+    This requires that all `awaited` services have converged, and that no rollout of the release is unfinished or has
+    failed.
+    """
     phases = {service.rollout_phase for service in state.services.values() if is_in_release(service)}
     has_converged = all(each.status is ServiceConvergence.CONVERGED for each in awaited)
     return has_converged and phases <= {ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED}

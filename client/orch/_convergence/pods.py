@@ -1,4 +1,7 @@
-"""The members of a pod wait for each other, so one that cannot start blocks the rest. No I/O."""
+"""Adjusts the progress of services that form a pod. It does no I/O.
+
+The members of a pod wait for each other, so a member that cannot start blocks the whole pod.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ _BLOCKING: Final = STALLED - {ServiceConvergence.ROLLED_BACK}
 
 
 def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Service]:
-    """Returns the services that are in one pod with a named service, including those that are named."""
+    """Returns the services in `names`, together with the other members of their pods."""
     specs = {each.spec.annotations.name: each.spec for each in services if not each.pending_delete}
     main_names = {name: [name, *target_chain(spec, specs)][-1] for name, spec in specs.items()}
     pods = {main_names[name] for name in names if name in main_names}
@@ -25,7 +28,10 @@ def pod_members(names: Collection[str], services: Sequence[Service]) -> list[Ser
 
 
 def _awaited_members(services: Sequence[Service], found: Mapping[str, ServiceProgress]) -> dict[str, list[str]]:
-    """Returns the targets and sidecars of each member of a pod that cannot finish without them, by name."""
+    """Maps the name of each unfinished pod member to the names of the members that it waits for.
+
+    A member waits for its sidecars and for its targets, which are the services whose network namespace it joins.
+    """
     by_name = {each.spec.annotations.name: each for each in services}
     specs = {name: each.spec for name, each in by_name.items()}
     members: dict[str, list[str]] = {}
@@ -47,11 +53,15 @@ def _needs_its_pod(service: Service, progress: ServiceProgress) -> bool:
 
 
 def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) -> list[ServiceProgress]:
-    """Like `apply_dependencies`, but also ends the wait for members of a pod that another member blocks."""
+    """Returns the progress of services after taking their ``depends_on`` and their pods into account.
+
+    `own` is the progress of each service in isolation, by name. In addition to what `apply_dependencies` does, a pod
+    member becomes BLOCKED or AWAITS_PROMOTION if it waits for another member that is stalled or waits for a promotion.
+    """
     own = dict(own)
     for service in services:
         name = service.spec.annotations.name
-        # It came with a release that its target has given up.
+        # Such a sidecar was added by a release that its target has rolled back.
         waits_for_target = service.wait.reason == WAIT_REASON_SIDECAR_TARGET and service.wait.service in own
         if waits_for_target and name in own and not own[name].running:
             own[name] = replace(own[name], status=ServiceConvergence.ROLLED_BACK)
@@ -60,8 +70,8 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
         blocked = dict(_blocked_members(services, found))
         if not blocked:
             break
-        own |= blocked  # These may block their dependants, which may then block other pods.
-    # The canaries are those of the pod, which one command promotes.
+        own |= blocked  # These members may block the services that depend on them, which may in turn block other pods.
+    # Report canaries only for the main service, because a single command promotes the whole pod.
     sidecars = {each.spec.annotations.name for each in services if each.rolls_with_pod}
     return [replace(each, canaries=None) if each.name in sidecars else each for each in found.values()]
 
@@ -71,7 +81,7 @@ def _blocked_members(
 ) -> Iterator[tuple[str, ServiceProgress]]:
     for name, members in _awaited_members(services, found).items():
         if found[name].stopping:
-            continue  # A wait lasts until the old processes have exited.
+            continue  # Keep waiting until the member's old tasks have exited.
         for member in members:
             other = found[member]
             is_behind_canary = other.status is ServiceConvergence.AWAITS_PROMOTION and other.canaries is None

@@ -1,4 +1,4 @@
-"""The progress of one service during a wait, as it is reported to the user."""
+"""Defines the progress of a single service, as it is reported to the user during a wait."""
 
 from __future__ import annotations
 
@@ -12,27 +12,28 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
 
 
 class ServiceConvergence(enum.Enum):
-    """The state of one service during a deploy."""
+    """The state of one service while the client waits for a deploy or another change."""
 
-    #: The desired tasks run and have stayed up, or a job has completed.
+    #: The desired tasks are running and have stayed up, or a job has completed.
     CONVERGED = "converged"
     #: Tasks are starting, stopping or being monitored.
     WORKING = "working"
-    #: It is waiting for a dependency.
+    #: The service is waiting for a dependency.
     WAITING = "waiting"
-    #: Its canaries run, or it depends on a service whose canaries do. A user must promote them or roll back.
+    #: The service's canaries are running, or those of a service that it depends on. A user must promote the canaries or
+    #: roll back.
     AWAITS_PROMOTION = "awaits promotion"
-    #: A dependency cannot make progress.
+    #: A dependency, or another member of the service's pod, cannot make progress.
     BLOCKED = "blocked"
     #: No node can run the missing tasks.
     UNPLACED = "unplaced"
     #: The missing tasks are on nodes that are down, and have not been replaced.
     UNREACHABLE = "unreachable"
-    #: It is returning to its previous spec.
+    #: The service is being rolled back to its previous spec.
     ROLLING_BACK = "rolling back"
-    #: Its update or rollback was paused after a failure.
+    #: The service's update or rollback was paused after a failure.
     PAUSED = "paused"
-    #: It runs with its previous spec again.
+    #: The service has been rolled back, and runs its previous spec again.
     ROLLED_BACK = "rolled back"
     #: The missing tasks keep crashing or will not be restarted, or the service has a reconcile error.
     FAILED = "failed"
@@ -40,7 +41,7 @@ class ServiceConvergence(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ServiceProgress:
-    """The progress of one service."""
+    """How far one service is from its desired state: its task counts, its status, and why it has not converged."""
 
     #: The full service name.
     name: str
@@ -60,7 +61,7 @@ class ServiceProgress:
     endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
     #: The number of completed tasks in a job's current run; None for other services.
     completed: int | None = None
-    #: Whether a task that may run only once was still running when the monitor period ended.
+    #: Whether a one-shot task, which is expected to exit, was still running when the monitoring period ended.
     unfinished: bool = False
     #: How many of the running tasks have an older spec and have not been told to stop.
     outdated: int = 0
@@ -68,24 +69,24 @@ class ServiceProgress:
     stopping: int = 0
     #: The number of tasks that crashed during the wait.
     crashes: int = 0
-    #: Describes the last of these crashes.
+    #: A description of the most recent crash, or an empty string.
     last_crash: str = ""
     #: The ID of the task that crashed last.
     crashed_task: str = ""
     #: Whether the service is scaled to zero until its next request.
     is_idle: bool = False
-    #: The number of running canaries, or None unless its update waits at them.
+    #: The number of running canaries, or None if the service's update is not at the canary stage.
     canaries: int | None = None
-    #: Whether it is a job with a schedule. Its runs are not counted or awaited.
+    #: Whether the service is a scheduled job, whose runs are neither counted nor waited for.
     is_scheduled: bool = False
-    #: Whether a rollback has restored it as completed, without running it again.
+    #: Whether a rollback has restored this job or one-shot service as completed, without running it again.
     is_skipped: bool = False
-    #: Whether `Stacks.stop` has stopped it. Its changes have not been tried.
+    #: Whether the service was stopped with `Stacks.stop`, in which case no task has tested its changes.
     is_stopped: bool = False
 
     @property
     def up_to_date(self) -> int:
-        """The number of running tasks that have the current spec and stay."""
+        """The number of running tasks that have the current spec and have not been told to stop."""
         return self.running - self.outdated - self.stopping
 
     @property
@@ -95,7 +96,7 @@ class ServiceProgress:
 
     @property
     def state(self) -> str:
-        """The state as shown to the user."""
+        """The service's status as text for the user, such as "working", "completed" or "idle"."""
         if self.status is not ServiceConvergence.CONVERGED:
             return str(self.status.value)
         if self.unfinished:
@@ -120,5 +121,5 @@ STALLED: Final = {
 
 
 def without_tasks(name: str, status: ServiceConvergence, reason: str = "") -> ServiceProgress:
-    """Returns the progress of a service whose tasks are not counted."""
+    """Returns a `ServiceProgress` with the given status and reason, and with all task counts set to 0."""
     return ServiceProgress(name, desired=0, running=0, restarts=0, status=status, reason=reason)

@@ -20,13 +20,13 @@ from orch_rpc.errors import OrchError
 
 _POLL_S: Final = 0.5
 _TIMEOUT_S: Final = 2.0
-#: A service has one line of progress, so a sample of the nodes is enough in a large cluster.
+#: The most nodes to poll. Each service shows only one line of progress, so a sample is enough in a large cluster.
 _MAX_NODES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class TaskTransfer:
-    """A download that a task waits for."""
+    """The progress of an image download that a task is waiting for."""
 
     #: Host name of the task's node.
     node: str
@@ -35,11 +35,11 @@ class TaskTransfer:
 
 
 class PullTracker:
-    """Polls the nodes on which tasks of a stack are being prepared.
+    """Tracks the image downloads of a stack's tasks, by polling the nodes on which tasks are being prepared.
 
     Args:
-        connection: reaches the nodes.
-        state: the stack, kept up to date by the caller.
+        connection: used to call the nodes.
+        state: the stack's services and tasks, which the caller keeps up to date.
     """
 
     def __init__(self, connection: Connection, state: StackState) -> None:
@@ -48,7 +48,7 @@ class PullTracker:
         self._responses: dict[str, NodeResponse] = {}
 
     async def run(self) -> None:
-        """Polls until cancelled."""
+        """Polls the nodes for their download progress every `_POLL_S` seconds, until cancelled."""
         while True:
             await asyncio.sleep(_POLL_S)
             nodes = sorted({task.node_id for task in self._preparing()})[:_MAX_NODES]
@@ -56,7 +56,10 @@ class PullTracker:
             self._responses = {response.node_id: response for responses in found for response in responses}
 
     def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
-        """Returns each service's largest remaining download, by service name. Skips services that report a failure."""
+        """Returns the image download with the most bytes left for each service, by service name.
+
+        Only services that are WORKING and report no failed task are included.
+        """
         names = {each.name for each in services if each.status is ServiceConvergence.WORKING and not each.failing_task}
         found: dict[str, TaskTransfer] = {}
         for task in self._preparing():
@@ -86,7 +89,7 @@ class PullTracker:
         try:
             return await ask_nodes(self._connection, call, action, node_id, timeout_s=_TIMEOUT_S)
         except OrchError:
-            return []  # the task's state is shown instead, and the watch reports a lost manager
+            return []  # Ignore the error: the task's state is shown instead, and the watch reports a lost manager.
 
 
 def _remaining_bytes(download: TaskTransfer) -> int:

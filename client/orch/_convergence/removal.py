@@ -1,4 +1,4 @@
-"""Waits until removed objects are gone."""
+"""Waits until removed stacks, services and other objects have actually disappeared from the cluster."""
 
 from __future__ import annotations
 
@@ -26,11 +26,16 @@ RELEASE_TIMEOUT_S: Final = defaults.REDEPLOY_WAIT_MS / 1000
 
 
 class RemovalTimeoutError(OrchError):
-    """Raised when a removed stack or service still exists at the time limit. Its removal continues."""
+    """Raised when a removed stack or service still exists at the timeout. The removal continues in the background."""
 
 
 async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> None:
-    """Follows a removal to its end. Raises `RemovalTimeoutError` or `NotConvergedError` unless the processes exited."""
+    """Consumes the progress of a removal, and returns only if all removed tasks are known to have exited.
+
+    Raises:
+        RemovalTimeoutError: the wait timed out.
+        NotConvergedError: the wait ended in any other way, for example because a node is down.
+    """
     last = await last_progress(updates)
     if last.outcome is Outcome.TIMED_OUT:
         advice = "the removal continues; `orch ps` shows what is left"
@@ -42,15 +47,17 @@ async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> No
 async def wait_for_release(
     connection: Connection, specs: Sequence[ServiceSpec], timeout_s: float, stack: str = ""
 ) -> None:
-    """Waits for the removed services that have a name or port of `specs` (docs/decisions/0040-stacks-from-labels.md).
+    """Waits until services that are being removed have released the names and ports that `specs` need.
 
-    It raises no error at the time limit: the manager then refuses the write, and names the service.
+    A timeout raises no error here, because the manager then refuses the write and names the conflicting service. See
+    docs/decisions/0040-stacks-from-labels.md.
 
     Args:
-        connection: is told about the wait.
-        specs: the services that are about to be written.
-        timeout_s: the time limit. `RELEASE_TIMEOUT_S` applies too.
-        stack: the stack that is about to be deployed. If it was removed, all its services have to go first.
+        connection: used to watch the services. Its notice handler is told about the wait.
+        specs: the services that are about to be created or updated.
+        timeout_s: the timeout, which is capped at `RELEASE_TIMEOUT_S`.
+        stack: the stack that is about to be deployed. If there is a conflict, the wait also covers all of this stack's
+            services that are being removed.
     """
     removed = await Objects(connection, Service).list(removing="true")
     if not removed:
@@ -78,10 +85,10 @@ async def wait_for_release(
 
 
 async def wait_until_gone(connection: Connection, removed: Sequence[ObjectChange], timeout_s: float) -> list[str]:
-    """Returns the names of the objects that still exist at the time limit.
+    """Waits until removed objects have disappeared, and returns the names of those that remain at the timeout.
 
     Raises:
-        Unavailable: there is no contact with a manager by then.
+        Unavailable: no manager is reachable when the timeout expires.
     """
     if not removed:
         return []
@@ -96,7 +103,7 @@ async def wait_until_gone(connection: Connection, removed: Sequence[ObjectChange
 
     deadline_s = asyncio.get_running_loop().time() + timeout_s
     with suppress(TimeoutError):
-        # The caller may have used up its time, but only a snapshot can tell what is left.
+        # Allow time for the first snapshot even if `timeout_s` has run out, because only a snapshot shows what is left.
         async with copy, asyncio.timeout(max(timeout_s, CALL_TIMEOUT_S)) as limit:
             while not copy.is_live:
                 await copy.next_changes()

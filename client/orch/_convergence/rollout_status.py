@@ -1,4 +1,4 @@
-"""Combines the counts of a service's tasks with the leader's rollout status, and puts that into words. No I/O."""
+"""Combines the task counts of a service with the leader's rollout status into progress for the user. It does no I/O."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Service, Task
 
 _WORKED: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORED)
-#: The states that come from counting tasks. The others already repeat what the leader has stored.
+#: The states that are derived from counting tasks, and that the rollout status may therefore override. The other states
+#: already reflect what the leader has stored.
 _COUNTED: Final = (
     ServiceConvergence.CONVERGED,
     ServiceConvergence.WORKING,
@@ -42,18 +43,22 @@ _COUNTED: Final = (
 
 @dataclass(slots=True)
 class _LeaderClock:
-    """Estimates the leader's clock from the times at which tasks change."""
+    """Estimates the offset between the leader's clock and this machine's, from the timestamps of task changes."""
 
     #: When the wait began, on this machine's clock.
     started_ms: int
-    #: The last change before that, on the leader's clock.
+    #: The time of the last task change before the wait began, on the leader's clock.
     known_ms: int
     #: How far the leader's clock is ahead of this machine's.
     offset_ms: int = 0
     _is_measured: bool = False
 
     def observe(self, now_ms: int, latest_ms: int) -> None:
-        """Takes note of the latest change. Only one that happens during the wait can show that the leader is behind."""
+        """Updates the clock offset, given the local time and the leader's timestamp of the latest task change.
+
+        Any timestamp in the future shows that the leader's clock is ahead. Only a change that happens during the wait
+        can show that it is behind.
+        """
         offset_ms = latest_ms - now_ms
         if latest_ms > self.known_ms and not self._is_measured:
             self._is_measured = True
@@ -63,10 +68,12 @@ class _LeaderClock:
 
 
 class RolloutStatusReader:
-    """Follows the rollout status of services during one wait, and remembers their crashes for the report.
+    """Computes the progress of services during one wait, from their tasks and the leader's rollout status.
+
+    It also remembers the tasks that crash during the wait, so that they can be reported.
 
     Args:
-        since_unix_ms: when the change began. Crashes before that are not reported.
+        since_unix_ms: when the awaited change began. Earlier crashes are not reported.
     """
 
     def __init__(self, since_unix_ms: int = 0) -> None:
@@ -87,7 +94,7 @@ class RolloutStatusReader:
 
         Args:
             services: the services to wait for.
-            tasks: all their tasks, by service ID.
+            tasks: all tasks of these services, by service ID.
             down: the nodes that are down, by ID.
             now_ms: the Unix time on this machine.
         """
@@ -97,7 +104,7 @@ class RolloutStatusReader:
             self._clock = _LeaderClock(now_ms, latest_ms)
         clock = self._clock
         clock.observe(now_ms, latest_ms)
-        # The start of the change may have been read from a clock that is ahead.
+        # The change's start time may come from a clock that is ahead of the leader's, so move it back.
         if clock.offset_ms < 0:
             self._since_unix_ms = min(self._since_unix_ms, clock.started_ms + clock.offset_ms)
         for service in services:
@@ -113,20 +120,25 @@ class RolloutStatusReader:
 
     def _rollout_status(self, inputs: RolloutInputs) -> RolloutStatus:
         service = inputs.service
-        if service.rollout_phase not in _WORKED and not is_standalone(service):  # a container has no evaluation
+        # The leader does not evaluate rollouts for standalone containers.
+        if service.rollout_phase not in _WORKED and not is_standalone(service):
             return RolloutStatus(service.rollout_phase, service.evaluation.cause, service.evaluation.task_id)
-        # The evaluation is over, but a drain or a later wait asks whether the service works now.
-        # The same rules answer that.
+        # The leader has finished evaluating the rollout, but a drain or a later wait needs to know whether the service
+        # works now. Apply the leader's rules to a copy of the service to find out.
         service = copy.deepcopy(service)
         if service.evaluation.since_unix_ms < self._since_unix_ms:
             start_evaluation(service, self._since_unix_ms)
         service.ClearField("rollout_phase")
         status = evaluate_rollout(replace(inputs, service=service))
-        # Only an evaluation has a progress deadline. A drain may take longer than that to stop the old task.
+        # Ignore the progress deadline, which applies only to real rollouts. A drain may take longer than that to stop
+        # the old task.
         return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS) if status.cause == objects.CAUSE_OVERDUE else status
 
     def _with_crashes(self, progress: ServiceProgress, inputs: RolloutInputs) -> ServiceProgress:
-        """Records new crashes, which the task history may forget before the wait ends."""
+        """Records the service's new crashes, and returns `progress` with their count and the most recent crash.
+
+        Crashes are remembered here because the task history may drop them before the wait ends.
+        """
         crashed = self._crashed.setdefault(inputs.service.id, {})
         for task in sorted(filter(_has_crashed, inputs.tasks), key=lambda task: task.status.timestamp_unix_ms):
             if task.status.timestamp_unix_ms >= self._since_unix_ms and is_current(task, inputs.service):
@@ -138,7 +150,7 @@ class RolloutStatusReader:
         return replace(progress, crashes=len(crashed), last_crash=f"{short_name(last)} {what}", crashed_task=last.id)
 
     def _is_unfinished(self, inputs: RolloutInputs) -> bool:
-        """Returns whether a task that is meant to end has outlived its monitor period during this wait."""
+        """Returns whether a one-shot task is still running after a monitoring period that ended during this wait."""
         period_ms = monitor_period_ms(inputs.service)
         return _is_one_shot(inputs) and any(
             self._since_unix_ms < task.running_since_unix_ms + period_ms <= inputs.now_ms
@@ -181,19 +193,19 @@ def _as_failure(progress: ServiceProgress, status: RolloutStatus, inputs: Rollou
     if status.cause == objects.CAUSE_FAILING_REQUESTS:
         return replace(failed, reason=request_failure(inputs.service))
     if status.cause == objects.CAUSE_CRASH_LOOP:
-        # A long crash loop pushes the task that the status names out of the history.
+        # In a long crash loop, the task that the status names may already have been dropped from the history.
         named = [task for task in inputs.tasks if task.id == status.task_id]
         crashed = last_exit(named or (task for task in inputs.tasks if is_current(task, inputs.service)))
         if crashed is None:
             return replace(failed, reason="its tasks keep crashing")
         return replace(failed, reason=_crash_reason(crashed), failing_task=crashed.id)
     if progress.status is ServiceConvergence.CONVERGED:
-        # If it has tasks, it has recovered, and the rollout status is about to follow.
+        # A service that has converged with tasks has recovered, and the leader is about to update its rollout status.
         has_no_node = status.cause == objects.CAUSE_UNPLACED and not progress.desired
         return failed if has_no_node else _as_undecided(progress, inputs)
     if status.cause == objects.CAUSE_OVERDUE and progress.status is ServiceConvergence.WORKING:
         return replace(failed, reason=f"the progress deadline has passed ({progress.reason or 'tasks are missing'})")
-    return progress  # the other slots get their turn, and the counts say when that is over
+    return progress  # Keep waiting while the other slots are updated. The task counts show when that has finished.
 
 
 def _crash_reason(task: Task) -> str:
@@ -206,7 +218,7 @@ def _crash_reason(task: Task) -> str:
 
 
 def _has_crashed(task: Task) -> bool:
-    """Returns whether a process failed, or exited although it is meant to keep running."""
+    """Returns whether a task has crashed: its process failed, or exited although it is meant to keep running."""
     if task.status.state != types.TASK_STATE_COMPLETE:
         return task.status.state == types.TASK_STATE_FAILED and not was_lost(task)
     policy = task.spec.restart
@@ -215,7 +227,11 @@ def _has_crashed(task: Task) -> bool:
 
 
 def _is_one_shot(inputs: RolloutInputs) -> bool:
-    """Returns whether a service is probably meant to end. Servers use ``on-failure`` too, but have never completed."""
+    """Returns whether a service is probably a one-shot service, whose tasks are meant to exit.
+
+    The restart condition ``on-failure`` is not enough to tell, because servers use it too. Such a service counts as
+    one-shot only once a task has completed.
+    """
     if not may_be_one_shot(inputs.service):
         return False
     never_restarts = inputs.service.spec.task.restart.condition == types.RESTART_CONDITION_NONE

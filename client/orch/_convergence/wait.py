@@ -1,4 +1,4 @@
-"""Waits until services have converged or clearly will not."""
+"""Waits until services have converged or clearly will not, and reports their progress meanwhile."""
 
 from __future__ import annotations
 
@@ -23,20 +23,24 @@ from orch_proto.control_pb2 import Filter
 from orch_rpc.errors import OrchError
 
 WAIT_TIMEOUT_S: Final = defaults.DEPLOY_TIMEOUT_MS / 1000
-TICK_S: Final = 0.1  # the monitor period of a drain ends without an event from the manager
-SETTLE_S: Final = 3.0  # gives a node time to return, or a stopping task time to free its resources
+# How often to re-evaluate without a change. The monitoring period of a drain ends without an event from the manager.
+TICK_S: Final = 0.1
+# How long a wait stays stuck before it ends. This gives a node time to return, or a stopping task time to free its
+# resources.
+SETTLE_S: Final = 3.0
 _REPORTED_SERVICES: Final = 10
 _SUCCESSFUL: Final = {ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION}
 #: The states in which waiting longer changes nothing.
 _FINAL: Final = {*_SUCCESSFUL, *STALLED}
-#: The states that may end on their own at any moment, which get `SETTLE_S` to do so.
+#: The states that may resolve without intervention at any moment. The wait gives them `SETTLE_S` to do so.
 _STUCK: Final = {ServiceConvergence.UNPLACED, ServiceConvergence.UNREACHABLE}
 
 
 class Outcome(enum.Enum):
-    """How a wait ended."""
+    """The result with which a wait for services has ended."""
 
-    #: All services run as desired, and all jobs have completed. An update may have stopped at its canaries.
+    #: All services run as desired, and all jobs have completed. An update may be waiting for its canaries to be
+    #: promoted.
     CONVERGED = "converged"
     #: Tasks keep crashing, or have failed and will not be restarted.
     FAILED = "failed"
@@ -46,23 +50,23 @@ class Outcome(enum.Enum):
     UNPLACEABLE = "cannot be placed"
     #: A node is down, so it is not known whether its tasks run or have stopped.
     UNREACHABLE = "a node is unreachable"
-    #: The time limit has passed. The cluster keeps trying.
+    #: The timeout has expired. The cluster keeps trying.
     TIMED_OUT = "timed out"
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The state of the awaited services at one moment."""
+    """One progress report of a wait: the current state of every service that is being waited for."""
 
     #: The services, ordered by name.
     services: Sequence[ServiceProgress]
     #: The largest image download that each service is waiting for, by service name.
     transfers: Mapping[str, TaskTransfer] = field(default_factory=dict)
-    #: Set in the last value of a wait, and None before.
+    #: How the wait ended. It is set in the last report of a wait, and None in earlier reports.
     outcome: Outcome | None = None
     #: The names of the tasks that were told to stop but may still be running, by the name of their unreachable node.
     unconfirmed: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    #: In the last value: why a ``start-first`` update had to stop an old task first, by service name.
+    #: Why a ``start-first`` update had to stop an old task first, by service name. Only the last report has this.
     stop_first_reasons: Mapping[str, str] = field(default_factory=dict)
 
     @property
@@ -78,13 +82,13 @@ class Progress:
 
     @property
     def reasons(self) -> str:
-        """Why the `unconverged` services have not converged, for the user."""
+        """A message for the user that explains each `unconverged` service and each node in `unconfirmed`."""
         reasons = [f"{each.name}: {each.reason or each.status.value}" for each in self.unconverged]
         return "; ".join(reasons + self.unconfirmed_reasons)
 
     @property
     def unconfirmed_reasons(self) -> list[str]:
-        """A sentence about each node in `unconfirmed`, for the user."""
+        """A message for each node in `unconfirmed`, saying that it is down and its tasks may still be running."""
         return [
             f"node {node} is down, so {one_or_count(names)} may still be running there"
             for node, names in self.unconfirmed.items()
@@ -101,7 +105,10 @@ class NotConvergedError(OrchError):
 
 
 def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
-    """Returns the outcome for a final state, or None to keep waiting. `is_stuck` covers the other cases."""
+    """Returns the outcome of a wait if all services have reached a final state, or None to keep waiting.
+
+    The result is also None while tasks cannot be placed or reached. `is_stuck` detects that case.
+    """
     statuses = {service.status for service in services}
     if statuses <= _SUCCESSFUL:
         return Outcome.CONVERGED
@@ -123,11 +130,14 @@ class _UnconfirmedStop(NamedTuple):
 
 
 class _UnconfirmedStops:
-    """Remembers the tasks that were told to stop on nodes that are down. The manager soon deletes removed ones."""
+    """Tracks the tasks that were told to stop but cannot confirm it, because their nodes are down.
+
+    They are remembered here because the manager soon deletes removed tasks.
+    """
 
     def __init__(self, goal: Goal) -> None:
         self._goal = goal
-        #: By task ID.
+        #: The unconfirmed stops, by task ID.
         self._tasks: dict[str, _UnconfirmedStop] = {}
 
     def observe(self, state: StackState) -> None:
@@ -142,7 +152,8 @@ class _UnconfirmedStops:
             down_ms = node.status.since_unix_ms
             must_stop = self._goal.must_stop(task)
             is_news = max(told_ms, down_ms) >= self._goal.since_unix_ms
-            # A task that the cluster had given up before is worth a warning, but must not fail later commands.
+            # If the cluster had already written the task off when it was told to stop, that deserves a warning, but
+            # must not fail later commands.
             was_given_up = told_ms >= down_ms + task.spec.disconnect_grace_ms
             if must_stop or is_news:
                 fails = must_stop and not was_given_up
@@ -166,11 +177,11 @@ async def follow_progress(
     """Yields the progress of services until they converge, fail or time out. The last value has the outcome.
 
     Args:
-        connection: reaches the cluster.
-        name: the stack, services or nodes, for messages.
-        filters: selects the objects to watch.
-        goal: what to wait for.
-        timeout_s: the time limit.
+        connection: the connection to the cluster.
+        name: the name of the stack, services or nodes, for messages.
+        filters: select the objects to watch.
+        goal: the condition to wait for.
+        timeout_s: the timeout of the wait.
     """
     state = StackState(name)
     stops = _UnconfirmedStops(goal)
@@ -198,7 +209,7 @@ async def follow_progress(
                     found = Outcome.UNPLACEABLE if is_unplaced else Outcome.UNREACHABLE
                 if found is None:
                     continue
-                # The watched state may be that of a frozen manager, so a fresh read has to agree with it.
+                # The watch may be connected to a frozen manager, so confirm the outcome with a fresh read.
                 current = await read_current(connection, name, filters)
                 if current is None:
                     continue
@@ -213,14 +224,18 @@ async def follow_progress(
 
 
 async def last_progress(updates: AsyncGenerator[Progress]) -> Progress:
-    """Returns the value that has the outcome."""
+    """Consumes the progress reports of a wait, and returns the final report, which has the outcome."""
     async with aclosing(updates):
         (last,) = [progress async for progress in updates if progress.outcome]
     return last
 
 
 async def require_converged(updates: AsyncGenerator[Progress], subject: str, command: str) -> Progress:
-    """Returns the last progress. Raises `NotConvergedError`, which recommends `command`, unless it has converged."""
+    """Consumes the progress reports of a wait, and returns the final report if the services have converged.
+
+    Raises:
+        NotConvergedError: the wait had another outcome. The message names `subject`, and suggests running `command`.
+    """
     last = await last_progress(updates)
     if last.outcome and last.outcome is not Outcome.CONVERGED:
         raise NotConvergedError(

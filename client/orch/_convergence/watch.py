@@ -1,4 +1,7 @@
-"""Follows a stack's services and tasks for a wait, at a pace that depends on their number."""
+"""Watches the services and tasks that a wait evaluates.
+
+Updates are rate-limited according to the number of tasks.
+"""
 
 from __future__ import annotations
 
@@ -18,24 +21,29 @@ from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_K
 from orch_rpc.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from orch_support.waiting import wait_for_event
 
-COALESCE_S: Final = 0.02  # batches bursts of changes without a noticeable delay
-_TICK_PER_TASK_S: Final = 0.0002  # callers evaluate every task at each tick
+# The shortest pause after a change, which batches bursts of changes without a noticeable delay.
+COALESCE_S: Final = 0.02
+# The pause between ticks grows by this much per task, because callers evaluate every task at each tick.
+_TICK_PER_TASK_S: Final = 0.0002
 _LONGEST_PAUSE_S: Final = 0.5
 
 
 class StackState:
-    """The objects of one stack, arranged for evaluation."""
+    """A local copy of the services and tasks that a wait watches, and of the nodes that are down.
+
+    The services usually belong to one stack.
+    """
 
     def __init__(self, name: str) -> None:
         self.name: Final = name
         self.services: dict[str, Service] = {}
-        #: By service ID and task ID.
+        #: The tasks, by service ID and then by task ID.
         self.tasks: dict[str, dict[str, Task]] = {}
         #: The nodes that are down, by ID.
         self.down: dict[str, Node] = {}
 
     def apply(self, changes: Sequence[WatchedChange]) -> None:
-        """Applies the changes of a watched copy."""
+        """Updates the services, tasks and down nodes with the changes that a `WatchedCopy` has reported."""
         for kind, item, is_removed in changes:
             if kind == "node":
                 self.down.pop(item.id, None)
@@ -60,14 +68,16 @@ class StackState:
 async def follow(
     connection: Connection, state: StackState, filters: Sequence[Filter], deadline: float, *, tick_s: float = math.inf
 ) -> AsyncGenerator[None, None]:
-    """Yields whenever ``state`` changes, less often for a large stack. Reconnects if the manager fails.
+    """Keeps `state` up to date through a watch, and yields after each batch of changes until the deadline.
+
+    The more tasks there are, the less often it yields. It reconnects if the manager fails.
 
     Args:
-        connection: is told when contact is lost or restored.
+        connection: its notice handler is told when contact is lost or restored.
         state: the copy to keep up to date.
-        filters: selects the objects to watch.
+        filters: select the objects to watch.
         deadline: the ``time.monotonic()`` value at which to stop.
-        tick_s: also yields after this many seconds without a change; less often for a large stack.
+        tick_s: also yield after this many seconds without a change, or after longer for a large stack.
 
     Raises:
         OrchError: the manager rejected the watch.
@@ -82,14 +92,14 @@ async def follow(
                 state.apply(await copy.next_changes())
                 changed.set()
 
-    # The manager ends a watch that is read too slowly, so reading continues during the pauses.
+    # Read in a separate task, also during the pauses, because the manager ends a watch that is read too slowly.
     reader = asyncio.create_task(read())
     reader.add_done_callback(lambda _: changed.set())
     try:
         while (remaining_s := deadline - time.monotonic()) > 0:
             await wait_for_event(changed, min(remaining_s, max(tick_s, _shortest_tick_s(state))))
             if reader.done():
-                reader.result()  # it only ends with an error
+                reader.result()  # The reader only ends with an error, which this raises.
             has_changed = changed.is_set()
             changed.clear()
             if copy.is_live:
@@ -113,9 +123,10 @@ def _request(filters: Sequence[Filter]) -> WatchRequest:
 
 
 async def read_current(connection: Connection, name: str, filters: Sequence[Filter]) -> StackState | None:
-    """Reads a linearizable snapshot of a stack. Returns None if no manager can provide one now.
+    """Returns a fresh, linearizable snapshot of the objects that `filters` select, or None if that fails.
 
-    A silent watch does not prove that nothing has happened: its manager may have frozen a moment ago.
+    A wait uses it to confirm its outcome. A quiet watch does not prove that nothing has changed, because its manager
+    may have frozen a moment ago.
     """
     state = StackState(name)
     copy = WatchedCopy(connection, _request(filters), f"read the state of {name}")

@@ -1,1 +1,1 @@
-"""Images and their transfers."""
+"""Manages the images on the nodes: lists, pulls, pushes and builds them, and copies them between nodes."""

@@ -16,29 +16,32 @@ from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, ImageSummary, 
 from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 from orch_support.cancellation import TaskGroup
 
-#: Limits the load on the node from which the others fetch the image.
+#: The most nodes that fetch the image at the same time, which limits the load on the source node.
 _MAX_CONCURRENT: Final = 3
 
 
 @dataclass(frozen=True)
 class DeliveryResult:
-    """The host names of the nodes, grouped by the outcome of a delivery."""
+    """The result of delivering an image to the cluster: the nodes' host names, grouped by outcome."""
 
     #: The nodes that already had the image.
     up_to_date: tuple[str, ...]
-    #: The nodes that fetched it.
+    #: The nodes that received the image.
     received: tuple[str, ...]
-    #: Pairs of host name and reason.
+    #: The nodes that did not get the image, as pairs of host name and reason.
     failed: tuple[tuple[str, str], ...]
 
 
 def inspect_call(reference: str) -> NodeCall:
-    """Returns the call that looks for an image on a node."""
+    """Returns the `NodeCall` that asks a node to inspect an image."""
     return NodeCall(image_inspect=ImageInspectCall(reference=reference))
 
 
 async def current_image(connection: Connection, name: str) -> ImageSummary | None:
-    """Returns the image that got a name last, among the ready nodes that are a trusted source for that name."""
+    """Returns the image that was most recently tagged with `name` on any ready node, or None if there is none.
+
+    Nodes that are not trusted as a source for that name are ignored.
+    """
     responses = await ask_nodes(connection, inspect_call(unambiguous(name)), f"look for the image {name}")
     images = (each.result.image_inspect.image for each in responses if each.result.HasField("image_inspect"))
     trusted = (image for image in images if not image.unconfirmed)
@@ -48,7 +51,11 @@ async def current_image(connection: Connection, name: str) -> ImageSummary | Non
 async def deliver(
     connection: Connection, reference: str, image_id: str, node: str, report: Callable[[TransferProgress], object]
 ) -> DeliveryResult:
-    """Implements `Images.deliver`. If `image_id` is empty, the image is the one that `reference` names on `node`."""
+    """Copies an image to every ready node that lacks it, and returns the outcome for each node.
+
+    This implements `Images.deliver`. The image is `image_id`, or if that is empty, the image that is tagged `reference`
+    on `node`. The receiving nodes tag it as `reference`.
+    """
     action = f"deliver {reference}"
     responses = await ask_nodes(connection, inspect_call(reference), action)
     image_id = image_id or source_of(responses, node, action).result.image_inspect.image.id
@@ -80,11 +87,13 @@ async def deliver(
 
 
 def source_of(responses: Sequence[NodeResponse], node: str, action: str) -> NodeResponse:
-    """Returns the response to `inspect_call` of a node that has the image: of `node`, unless that is empty.
+    """Chooses the node from which to copy an image, and returns that node's response to `inspect_call`.
+
+    If `node` is not empty, only the node with that host name or ID is considered.
 
     Raises:
         NotFound: no such node has the image.
-        FailedPrecondition: the nodes have different images under the name.
+        FailedPrecondition: the name refers to different images on different nodes.
     """
     with_image = [response for response in responses if response.result.HasField("image_inspect")]
     if node:

@@ -1,4 +1,4 @@
-"""The handle for images."""
+"""The `client.images` handle, which manages the images on the nodes."""
 
 from __future__ import annotations
 
@@ -29,15 +29,17 @@ from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, RelayCall
 from orch_rpc.errors import OrchError
 
-#: A build needs neither a quorum nor the other nodes, so it does not wait long for them.
+#: The timeout for checking other nodes for newer base images. It is short because a build needs neither a quorum nor
+#: the other nodes.
 _BASES_WAIT_S: Final = 2.0
 
 
 class Images:
-    """The images on the nodes. Each node has its own images and tags.
+    """Manages the images on the cluster's nodes. Each node has its own images and tags.
 
-    A `node` argument is a name or ID. If a method asks several nodes, it raises an error only if all of them fail, and
-    reports other failures as notices. Transfers and relayed builds are limited to four hours.
+    A `node` argument is a node's name or ID. A method that calls several nodes raises an error only if all of them
+    fail, and otherwise reports failures as notices. Transfers, and builds that a manager relays, time out after four
+    hours.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -50,10 +52,12 @@ class Images:
         return [_located(image, response) for response in responses for image in response.result.image_list.images]
 
     async def inspect(self, reference: str, *, node: str = "") -> builtins.list[calls.ImageInspectResult]:
-        """Returns the image with a name or ID, once for each node that has it. The images may differ.
+        """Returns the details of an image, given its name or ID, once for each node that has it.
+
+        The same name may refer to different images on different nodes.
 
         Raises:
-            NotFound: no node has it.
+            NotFound: no node has the image.
         """
         responses = await call_nodes(self._connection, inspect_call(reference), f"inspect the image {reference}", node)
         for response in responses:
@@ -61,12 +65,13 @@ class Images:
         return [response.result.image_inspect for response in responses]
 
     async def tag(self, source: str, target: str, *, node: str = "") -> None:
-        """Gives the image `source` the name `target`, on one node or on all nodes that have it.
+        """Tags the image `source` as `target`, on one node or on all nodes that have the image.
 
         Raises:
-            NotFound: no node has it.
+            NotFound: no node has the image.
         """
-        # Tag by ID. Otherwise a node with an outdated image under the source name would give it the newest tag.
+        # Tag by ID. Otherwise, a node on which `source` names an outdated image would tag that image, and the tag would
+        # count as the newest.
         image = await self._tagged_last(source, node)
         call = NodeCall(image_tag=calls.ImageTagCall(source=image.id, target=target))
         await call_nodes(self._connection, call, f"tag the image {source}", node)
@@ -74,16 +79,19 @@ class Images:
     async def remove(
         self, reference: str, *, force: bool = False, node: str = ""
     ) -> builtins.list[NodeResult[calls.ImageRemoveResult]]:
-        """Removes a name, and the image with its last name, from one node or from all nodes that have it.
+        """Removes an image's tag from one node or from all nodes, and deletes the image if that was its last tag.
 
         Args:
-            reference: a name or ID.
-            force: untag an image that a task or container uses, or remove by ID an image with several names.
-            node: only this node.
+            reference: the image's name or ID.
+            force: also untag an image that a task or container uses, or remove by ID an image with several names.
+            node: remove it only from this node.
+
+        Returns:
+            What was untagged and deleted on each node.
 
         Raises:
-            NotFound: no node has it.
-            FailedPrecondition: it is in use.
+            NotFound: no node has the image.
+            FailedPrecondition: the image is in use.
         """
         call = NodeCall(image_remove=calls.ImageRemoveCall(reference=reference, force=force))
         responses = await call_nodes(self._connection, call, f"remove the image {reference}", node)
@@ -97,13 +105,13 @@ class Images:
         node: str = "",
         on_progress: OnProgress = None,
     ) -> calls.ImagePruneResult:
-        """Removes a node's untagged images that no task or service needs.
+        """Removes the untagged images on one node that no task or service needs, and returns what was removed.
 
         Args:
-            tagged: also remove tagged images and the build cache.
-            only: remove only the images that match, and keep the build cache.
-            node: the node. The default is the manager's.
-            on_progress: receives the progress.
+            tagged: also remove unused tagged images and the build cache.
+            only: remove only the images that match this filter, and keep the build cache.
+            node: the node to prune. The default is the connected manager's node.
+            on_progress: called with each progress report.
         """
         call = RelayCall(image_prune=calls.ImagePruneCall(all=tagged, filter=only))
         action = f"remove unused images on node {node}" if node else "remove unused images"
@@ -111,7 +119,7 @@ class Images:
         return (await repeating(self._connection, attempt)).image_prune
 
     async def prune_build_cache(self, *, node: str = "", on_progress: OnProgress = None) -> calls.ImagePruneResult:
-        """Removes the unused build cache of a node, by default the manager's."""
+        """Removes the unused build cache of one node, by default the connected manager's node."""
         call = RelayCall(image_prune=calls.ImagePruneCall(only_build_cache=True))
         action = f"remove the build cache on node {node}" if node else "remove the build cache"
         attempt = partial(transfer, self._connection, call, action, node, on_progress=on_progress)
@@ -120,11 +128,11 @@ class Images:
     async def disk_usage(
         self, *, node: str = "", only_containers: bool = False
     ) -> builtins.list[NodeResult[calls.DiskUsageResult]]:
-        """Measures the images, containers, volumes and build cache of one node, or of all ready nodes.
+        """Returns the disk space used by the images, containers, volumes and build cache of each node.
 
         Args:
-            node: only this node.
-            only_containers: skip the other kinds, because measuring volumes can take long.
+            node: measure only this node, instead of all ready nodes.
+            only_containers: measure only the containers, because measuring volumes can take a long time.
         """
         call = NodeCall(disk_usage=calls.DiskUsageCall(only_containers=only_containers))
         responses = await call_nodes(self._connection, call, "read the disk usage", node)
@@ -135,7 +143,10 @@ class Images:
     async def resolve(
         self, reference: str, *, node: str, login: calls.RegistryLogin | None = None
     ) -> calls.ImageResolveResult:
-        """Asks an image's registry from a node for its digest and platforms. `login` and errors are as in `pull`."""
+        """Looks up an image's digest and platforms in its registry, without pulling the image.
+
+        The request is made from `node`. `login` and the errors are the same as for `pull`.
+        """
         call = NodeCall(image_resolve=calls.ImageResolveCall(reference=reference, login=login, describe=True))
         return (await call_nodes(self._connection, call, f"resolve {reference}", node))[0].result.image_resolve
 
@@ -153,9 +164,9 @@ class Images:
         Args:
             reference: ``NAME[:TAG|@DIGEST]``.
             platform: ``OS/ARCH[/VARIANT]``. The default is the best match for the node.
-            login: the credentials. The default is the cluster's, or else the node's own.
-            node: the node. The default is the manager's.
-            on_progress: receives the progress.
+            login: the registry credentials. The default is the cluster's login, or else the node's own.
+            node: the node that pulls the image. The default is the connected manager's node.
+            on_progress: called with each progress report.
 
         Raises:
             NotFound: the registry has no such image.
@@ -172,17 +183,18 @@ class Images:
         node: str = "",
         on_progress: OnProgress = None,
     ) -> calls.ManifestDescriptor:
-        """Uploads an image to the registry in its name, and returns the digest and size of its manifest.
+        """Pushes an image to the registry that its name specifies, and returns the digest and size of its manifest.
 
         Args:
             reference: ``NAME[:TAG]``.
-            login: as in `pull`.
-            node: the source. The default is any node that has the image.
-            on_progress: receives the progress.
+            login: the registry credentials, with the same default as in `pull`.
+            node: the node to push from. The default is any node that has the image.
+            on_progress: called with each progress report.
 
         Raises:
             NotFound: no node has the image.
-            FailedPrecondition: nodes have different images under the name, or the registry refuses the image.
+            FailedPrecondition: the name refers to different images on different nodes, or the registry refuses the
+                image.
         """
         action = f"push {reference}"
         pushed = calls.ManifestDescriptor()
@@ -194,29 +206,34 @@ class Images:
         return pushed
 
     async def deliver(self, reference: str, *, node: str = "", on_progress: OnProgress = None) -> DeliveryResult:
-        """Sends an image, without a registry, to every ready node that lacks it or has another under its name.
+        """Copies an image from one node to all other ready nodes, without using a registry.
+
+        Nodes on which the name already refers to that image are skipped. The result lists the outcome for each node.
 
         Args:
             reference: the image's name.
-            node: the source, if nodes have different images under the name.
-            on_progress: receives the progress of all nodes.
+            node: the node whose image to copy. It is required if the name refers to different images on different
+                nodes.
+            on_progress: called with the progress reports of all receiving nodes.
 
         Raises:
             NotFound: no node has the image.
-            FailedPrecondition: nodes have different images under the name.
+            FailedPrecondition: the name refers to different images on different nodes.
         """
         return await deliver(self._connection, reference, "", node, on_progress or _ignore)
 
     async def save(self, first: str, *others: str, node: str = "") -> AsyncGenerator[bytes]:
-        """Yields the chunks of an archive that has the formats of both ``docker save`` and an OCI layout.
+        """Exports images as a tar archive, and yields the archive in chunks.
+
+        The archive is valid both in the format of ``docker save`` and as an OCI image layout.
 
         Args:
             first: the name or ID of an image.
             *others: more images from the same node. Shared layers are saved once.
-            node: the source. The default is the node that tagged `first` last.
+            node: the node to export from. The default is the node on which `first` was tagged most recently.
 
         Raises:
-            NotFound: the node lacks an image.
+            NotFound: the node lacks one of the images.
         """
         node_id = (await self._tagged_last(first, node)).node_id
         references = (first, *others)
@@ -233,8 +250,8 @@ class Images:
 
         Args:
             archive: an open file or its chunks, in the format of ``docker save`` or an OCI layout.
-            node: the node. The default is the manager's.
-            on_progress: receives the progress.
+            node: the node that receives the images. The default is the connected manager's node.
+            on_progress: called with each progress report.
 
         Raises:
             OrchError: the archive is unreadable or invalid.
@@ -253,15 +270,15 @@ class Images:
         node: str = "",
         on_progress: OnProgress = None,
     ) -> calls.ImageSummary:
-        """Creates an image from a root file system, and returns it.
+        """Creates an image from a tar archive of a root file system, as ``docker import`` does, and returns it.
 
         Args:
             archive: an open tar file or its chunks.
-            reference: the image's name.
-            changes: Dockerfile instructions for its configuration, such as ``CMD ["/bin/sh"]``.
-            platform: its ``OS/ARCH[/VARIANT]``. The default is the node's.
-            node: the node. The default is the manager's.
-            on_progress: receives the progress.
+            reference: the new image's name.
+            changes: Dockerfile instructions to apply to the image's configuration, such as ``CMD ["/bin/sh"]``.
+            platform: the image's ``OS/ARCH[/VARIANT]``. The default is the node's platform.
+            node: the node that stores the image. The default is the connected manager's node.
+            on_progress: called with each progress report.
 
         Raises:
             OrchError: the archive is unreadable or invalid, or a change is invalid.
@@ -284,15 +301,17 @@ class Images:
         node: str = "",
         on_event: Callable[[BuildEvent], object] | None = None,
     ) -> BuildResult:
-        """Builds an image on a node. Cancelling stops the build.
+        """Builds an image from a Dockerfile on a node, and returns the result. Cancelling the call stops the build.
 
         Args:
             build: what to build, such as ``Build("./web", image="web:1")``.
-            source: supplies the Dockerfile, contexts, secrets, SSH agents and logins. The default reads this machine.
-            node: the node. The default is the manager's, or else the first that meets the team's constraints.
-                With `Build.push`, it is a node of each platform's architecture, if there is one.
-            on_event: receives the progress and the output of the steps. An error does not include that output.
-                If it returns an awaitable, the build waits for that.
+            source: supplies the Dockerfile, contexts, secrets, SSH agents and logins. By default, they are read from
+                this machine.
+            node: the node that builds. The default is the connected manager's node, or else the first node that meets
+                the team's constraints. With `Build.push`, each platform is by default built on a node of its
+                architecture, if there is one.
+            on_event: called with the progress and the output of the steps, which a raised error does not include. If
+                the callback returns an awaitable, the build waits for it.
 
         Raises:
             InvalidArgument: a local input, such as the context or the Dockerfile, is unusable.
@@ -307,7 +326,10 @@ class Images:
         return result
 
     async def warn_of_newer_bases(self, result: BuildResult, on_event: Callable[[BuildEvent], object]) -> None:
-        """Reports each image that a build has used although a deploy would choose another node's. `build` calls it."""
+        """Sends a warning to `on_event` for each local base image of a build that has a newer image on another node.
+
+        A deploy would choose the newer image. `build` calls this method automatically. Errors are ignored.
+        """
         with suppress(OrchError, TimeoutError):
             async with asyncio.timeout(_BASES_WAIT_S):
                 for name, image_id in result.local_bases.items():
@@ -324,7 +346,8 @@ class Images:
         socket = "" if node else self._connection.local_socket
         if socket and build.cache_to and not build.push:
             build = await without_unwritable_caches(self._connection, build, on_event)
-        is_teams_push = build.writes_to_registry and bool(await self._connection.team())  # it needs its own login
+        # A team member pushes with their own registry login.
+        is_teams_push = build.writes_to_registry and bool(await self._connection.team())
         async with nullcontext(source) if source else local_source(build, with_logins=is_teams_push) as opened:
             if build.writes_to_registry:
                 return await build_and_push(self._connection, build, opened, node, on_event)
@@ -333,10 +356,10 @@ class Images:
                 return await run_to_end(build, opened, transport, JoinedProgress(on_event))
 
     async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
-        """Returns the builds that `build_and_deliver` would run, in their order.
+        """Returns the builds that `build_and_deliver` would run, in the order in which it would run them.
 
         Raises:
-            OrchError: the Dockerfile or a secret of one of them is unusable.
+            OrchError: the Dockerfile or a secret of one of these builds is unusable.
         """
         return [each.build for each in await plan_builds(self._connection, builds, always=always)]
 
@@ -347,25 +370,30 @@ class Images:
         always: bool = False,
         on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
     ) -> None:
-        """Builds the images that no trusted node has or whose base has changed, and all that build on them.
+        """Builds the images that are missing or out of date, and copies each of them to all ready nodes.
 
-        Each build follows those whose images its Dockerfile or its named contexts use, and gets exactly their images.
-        Each image is then delivered. If that fails, the node fetches it when a task needs it.
+        An image is built if no trusted node has it, if its base image has changed, or if it is based on another image
+        that is being built. Builds run in dependency order, as given by their Dockerfiles and named contexts, and each
+        uses exactly the images that the earlier builds have produced. If a delivery to a node fails, the node fetches
+        the image later, when a task needs it.
 
         Args:
-            builds: the builds, for example those of a stack file. If several name the same image, the first wins.
-            always: rebuild existing images too.
-            on_progress: receives the progress.
+            builds: the builds, for example those of a stack file. If several name the same image, the first is used.
+            always: also rebuild the images that exist and are up to date.
+            on_progress: called with the progress of the builds and deliveries.
 
         Raises:
-            OrchError: as in `build`.
+            OrchError: a build failed, with one of the errors of `build`.
         """
         ordered = await plan_builds(self._connection, builds, always=always)
         await run_builds(self._connection, ordered, self.build, on_progress)
 
 
 def _located(image: calls.ImageSummary, response: NodeResponse) -> calls.ImageSummary:
-    """Sets the image's node from the manager's response, because a node could claim to be another."""
+    """Sets the image's node ID and host name from the manager's response, and returns the image.
+
+    The values that the node itself reports are not trusted, because a node could claim to be another node.
+    """
     image.node_id, image.node_hostname = response.node_id, response.node_hostname
     return image
 

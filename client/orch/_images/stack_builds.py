@@ -1,4 +1,7 @@
-"""Decides which of a stack's images to build, and builds each on exactly the bases that the stack has."""
+"""Decides which of a stack's images need to be built, and builds them in dependency order.
+
+When one of the stack's images is the base of another, the build is pinned to exactly that base image.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,15 @@ class BuildStatus:
 
     #: The build.
     build: Build
-    #: False before its first event. True after its last one, whether or not it succeeded.
+    #: False if the build is starting, before its first event. True after its last event, whether or not it succeeded.
     has_ended: bool
 
 
 async def plan_builds(connection: Connection, builds: Sequence[Build], *, always: bool) -> list[OrderedBuild]:
-    """Implements `Images.needed_builds`."""
+    """Returns the builds that must run, in dependency order. This implements `Images.needed_builds`.
+
+    A build must run if its image is missing, if a base image has changed or is rebuilt, or if `always` is set.
+    """
     by_name: dict[str, Build] = {}
     for build in builds:
         first = by_name.setdefault(tagged_name(build.image), build)
@@ -66,7 +72,11 @@ async def run_builds(
     run: Callable[..., Awaitable[BuildResult]],
     on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None,
 ) -> None:
-    """Builds and delivers what `plan_builds` has returned. `run` is `Images.build`."""
+    """Runs the builds that `plan_builds` has returned, in order, and delivers each image to all ready nodes.
+
+    `run` performs a single build, and is `Images.build`. Each image is labelled with the IDs of its base images, so
+    that a later deploy can detect a changed base.
+    """
     report = on_progress or (lambda _progress: None)
     image_ids: dict[str, str] = {}
     pins: dict[str, str] = {}
@@ -76,7 +86,8 @@ async def run_builds(
         if current is None:
             continue
         image_ids[base] = current.id
-        # No registry has an image without a digest, and the node that builds may lack it or have an older one.
+        # A base image without a digest is in no registry, so pin and deliver it: the node that builds may lack it or
+        # have an older image.
         if not any("@" in name for name in current.references):
             pins[base] = current.id
             await deliver(connection, base, current.id, "", report)
@@ -95,18 +106,24 @@ async def run_builds(
 
 
 async def _outside_bases(connection: Connection, ordered: OrderedBuild) -> dict[str, str]:
-    """Returns the IDs of the bases that neither the stack nor a registry supplies, by name. Backups need them."""
+    """Returns the IDs of a build's base images that come from neither the stack nor a registry, by name.
+
+    The IDs are recorded in the image's labels, because backups need them.
+    """
     try:
         used = await _used_images(ordered.build)
     except (InvalidArgument, FailedPrecondition):
-        return {}  # the build reports that
+        return {}  # The build itself reports this error.
     names = {tagged_name(name) for name in used.values() if "sha256:" not in name}
     found = {name: await current_image(connection, name) for name in sorted(names - ordered.stack_images)}
     return {name: image.id for name, image in found.items() if image and is_in_no_registry(image)}
 
 
 def _changed_base(image: str, existing: Mapping[str, ImageSummary]) -> str:
-    """Returns a name that had another ID when a deploy built `image` on it, or an empty string."""
+    """Returns the name of a base image that has changed since a deploy built `image`, or an empty string.
+
+    It compares the base IDs in the image's labels with the current images in `existing`.
+    """
     labels = existing[image].labels
     for base, current in existing.items():
         if labels.get(base_label(image, base), current.id) != current.id:
@@ -115,7 +132,10 @@ def _changed_base(image: str, existing: Mapping[str, ImageSummary]) -> str:
 
 
 async def _read_uses(connection: Connection, builds: Sequence[Build], wanted: set[str]) -> dict[str, dict[str, str]]:
-    """Returns the `used_images` of each build."""
+    """Reads the Dockerfile of each build, and returns its `used_images`, by the name of the build's image.
+
+    An unusable Dockerfile is an error if the image is in `wanted`, and otherwise only causes a warning.
+    """
     uses = {}
     for build in builds:
         try:
@@ -130,7 +150,10 @@ async def _read_uses(connection: Connection, builds: Sequence[Build], wanted: se
 
 
 async def _used_images(build: Build) -> dict[str, str]:
-    """Reads a build's Dockerfile, and fetches nothing but a repository that has it."""
+    """Reads a build's Dockerfile, and returns the images that the build uses, as `used_images` does.
+
+    It fetches none of the build's inputs, except for a Git repository that contains the Dockerfile.
+    """
     context = "" if build.inline else build.context
     agents = build.agents if is_remote(context) else {}
     async with local_source(Build(context, dockerfile=build.dockerfile, inline=build.inline, agents=agents)) as source:

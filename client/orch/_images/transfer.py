@@ -17,17 +17,17 @@ from orch_rpc.errors import InvalidArgument, OrchError
 
 @dataclass(frozen=True)
 class TransferProgress:
-    """A report from a transfer. It has one of `message`, `counts` and `error`."""
+    """A progress report from an image or volume transfer. Only one of `message`, `counts` and `error` is set."""
 
-    #: A line for the user.
+    #: A line of text for the user.
     message: str = ""
     #: The current phase and its byte counts.
     counts: ImageTransfer | None = None
-    #: Only in a delivery: why `node` did not get the image.
+    #: Why `node` did not get the image. Only `Images.deliver` and other deliveries set this.
     error: OrchError | None = None
-    #: Only in a delivery: the host name of the receiving node.
+    #: The host name of the receiving node. Only deliveries set this.
     node: str = ""
-    #: Only in a delivery: whether this is the last report about `node`.
+    #: Whether this is the last report about `node`. Only deliveries set this.
     is_last: bool = False
 
 
@@ -43,15 +43,17 @@ async def outputs(
     on_progress: OnProgress = None,
     upload: BinaryIO | AsyncIterable[bytes] | bytes = b"",
 ) -> AsyncGenerator[RelayOutput]:
-    """Runs a call and yields the node's messages, except for progress. The last one is the result.
+    """Runs a streaming call on a node, and yields the node's messages. The last message is the result.
+
+    Progress messages are not yielded, but passed to `on_progress`.
 
     Args:
-        connection: reaches the manager.
+        connection: the connection to the manager that relays the call.
         call: the operation to run.
-        action: completes the message "cannot ...".
+        action: what the call does, for error messages of the form "cannot ACTION".
         node: the node's name or ID, or an empty string for the manager's node.
-        on_progress: receives the progress.
-        upload: the call's input.
+        on_progress: called with each progress report.
+        upload: the data to send to the node as the call's input.
     """
     async with node_stream(connection, call, action, node) as stream:
         stream.upload(as_chunks(upload))
@@ -61,7 +63,7 @@ async def outputs(
 
 
 def report_progress(output: RelayOutput, on_progress: OnProgress) -> bool:
-    """Passes a message on if it is progress, and returns whether it was."""
+    """Returns whether a node's message is a progress report, and if so passes it to `on_progress`."""
     is_progress = output.WhichOneof("output") in ("build_progress", "image_transfer")
     if is_progress and on_progress:
         counts = output.image_transfer if output.HasField("image_transfer") else None
@@ -70,7 +72,7 @@ def report_progress(output: RelayOutput, on_progress: OnProgress) -> bool:
 
 
 def as_chunks(upload: BinaryIO | AsyncIterable[bytes] | bytes) -> AsyncIterable[bytes] | bytes:
-    """Returns a call's input in a form that `NodeStream.upload` takes."""
+    """Converts an open file to an async iterable of chunks, for `NodeStream.upload`. Other input is unchanged."""
     return upload if isinstance(upload, bytes | AsyncIterable) else _read(upload)
 
 
@@ -83,7 +85,7 @@ async def transfer(
     on_progress: OnProgress = None,
     upload: BinaryIO | AsyncIterable[bytes] | bytes = b"",
 ) -> RelayResult:
-    """Works like `outputs`, but returns only the result."""
+    """Runs a streaming call on a node to its end, and returns the result. The arguments are those of `outputs`."""
     result = RelayResult()
     async with aclosing(outputs(connection, call, action, node, on_progress=on_progress, upload=upload)) as messages:
         async for output in messages:

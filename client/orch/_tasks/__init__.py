@@ -1,1 +1,1 @@
-"""Tasks: their logs, processes and files."""
+"""Gives access to tasks: their logs, processes, files, ports and resource usage."""

@@ -1,4 +1,4 @@
-"""The handle for tasks."""
+"""The `client.tasks` handle, which inspects and controls the containers of individual tasks."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ from orch_rpc.errors import InvalidArgument
 
 
 class Tasks(Objects[Task]):
-    """Tasks: the containers of services, and the runs of standalone containers.
+    """Inspects and controls tasks: reads their logs, runs commands in them, copies files and sends signals.
 
-    A `target` is a task's name (``shop_web.2``) or ID, or a service or standalone container. A service stands for its
-    running task with the lowest slot, but `pause`, `unpause`, `kill`, `stop` and `copy_to` refuse one that runs
-    several. Methods raise `NotFound` for an unknown target, and `FailedPrecondition` if it is not running. The
-    methods for files also work on a standalone container that does not run.
+    A task is one container of a service, or one run of a standalone container. A `target` argument is a task's name
+    (``shop_web.2``) or ID, or the name or ID of a service or standalone container. A service means its running task
+    with the lowest slot, but `pause`, `unpause`, `kill`, `stop` and `copy_to` refuse a service that runs several tasks.
+
+    Methods raise `NotFound` for an unknown target, and `FailedPrecondition` if the target is not running. The methods
+    for files also work on a standalone container that is not running.
     """
 
     _type = Task
@@ -42,21 +44,23 @@ class Tasks(Objects[Task]):
         grep: str = "",
         ignore_case: bool = False,
     ) -> AsyncGenerator[LogLine]:
-        """Yields the output of tasks from all nodes, in approximate time order.
+        """Yields the log lines of tasks from all nodes, in approximate time order.
 
-        The bytes ``line`` include the newline, and a long line arrives in parts. ``stream`` is ``stdout``, ``stderr``,
-        or ``orch`` for a remark, such as that a node is unreachable. Use `contextlib.aclosing` to stop early.
+        The field ``line`` contains bytes and includes the newline, and a long line arrives in several parts. The field
+        ``stream`` is ``stdout``, ``stderr``, or ``orch`` for a message from orch itself, for example that a node is
+        unreachable. Use `contextlib.aclosing` to stop reading early.
 
         Args:
-            *targets: services, which stand for all their tasks, or tasks. They need not be running.
-            stack: selects all services of a stack instead.
-            follow: wait for more lines, including those of later tasks. After a manager fails, it resumes without
-                repeating or skipping lines.
+            *targets: tasks, or services to select all their tasks. They need not be running.
+            stack: select all services of this stack instead of `targets`.
+            follow: wait for more lines, including those of tasks that start later. After a manager fails, the stream
+                resumes without repeating or skipping lines.
             tail: start with this many of the latest lines of each task. None means all.
             since_unix_ms: skip the lines before this time.
             until_unix_ms: skip the lines from this time on, and stop following then. 0 means no limit.
-            grep: only the lines that contain this fixed text. The nodes search, and `tail` counts the matches.
-            ignore_case: in `grep`, the letters A to Z match in either case.
+            grep: yield only the lines that contain this literal text. The nodes do the search, and `tail` counts
+                matching lines.
+            ignore_case: make `grep` case-insensitive for the letters A to Z.
 
         Raises:
             NotFound: a target does not exist.
@@ -91,11 +95,14 @@ class Tasks(Objects[Task]):
         reconnect: bool = True,
         backlog: int = 0,
     ) -> AsyncGenerator[list[LogLine]]:
-        """Works like `logs`, but yields the lines that arrive together, which is faster for large logs.
+        """Yields the log lines of tasks in batches, which is faster than `logs` for large logs.
 
-        `stdout` and `stderr` select the streams. Without `reconnect`, following raises `Unavailable` instead of
-        waiting for a manager. With `backlog`, following keeps up with any task: if more than this many of its lines are
-        waiting, a remark replaces the older ones, and has their number in ``skipped``.
+        It takes the arguments of `logs`, and four more. `stdout` and `stderr` select the streams. If `reconnect` is
+        False, following raises `Unavailable` when the manager fails, instead of waiting for a manager.
+
+        `backlog` lets a follower keep up with a task that logs faster than the caller reads. If more than this many of
+        a task's lines are waiting, the older lines are replaced by one message from orch, whose ``skipped`` field has
+        their number.
         """
         check_search_text(grep)
         options = calls.LogsOptions(
@@ -123,9 +130,10 @@ class Tasks(Objects[Task]):
         working_dir: str = "",
         max_output_bytes: int = MAX_OUTPUT_BYTES,
     ) -> ExecResult:
-        """Runs a command in a task, and returns its exit code and output. A failing command raises no error.
+        """Runs a command in a task, and returns its exit code and output. A non-zero exit code raises no error.
 
-        `input` is its standard input, and the other arguments are as in `spawn`. Cancelling the call kills the command.
+        `input` is sent to the command's standard input, and the other arguments are as in `spawn`. Cancelling the call
+        kills the command.
 
         Raises:
             ResourceExhausted: the output exceeds `max_output_bytes` (16 MiB by default). The command is killed.
@@ -150,19 +158,19 @@ class Tasks(Objects[Task]):
         """Runs a command in a task for the duration of an ``async with`` block, with streaming input and output.
 
         Args:
-            target: where to run it.
+            target: the task in which to run the command.
             command: the command and its arguments. No shell interprets them.
-            env: variables in addition to the container's.
-            user: ``USER[:GROUP]``, by default the container's.
-            working_dir: an absolute path, by default the container's.
+            env: environment variables to add to those of the container.
+            user: ``USER[:GROUP]``, by default the container's user.
+            working_dir: an absolute path, by default the container's working directory.
             stdin: keep standard input open for `Process.write`.
-            tty: give it a terminal.
+            tty: allocate a terminal for the command.
             size: the terminal's rows and columns.
-            outlives_caller: do not kill it when the block ends or the connection breaks.
+            outlives_caller: do not kill the command when the block ends or the connection breaks.
             exec_id: identifies the command in events. By default the node chooses an ID.
 
         Raises:
-            InvalidArgument: `command` is a string.
+            InvalidArgument: `command` is a string instead of a list.
         """
         action = f"run a command in {target}"
         require_lists(command=command)
@@ -182,10 +190,12 @@ class Tasks(Objects[Task]):
         return Process(stream, has_terminal=tty, has_stdin=stdin)
 
     def attach(self, target: str, *, stdin: bool = False, size: tuple[int, int] = (0, 0)) -> Process:
-        """Connects to the main process of a task for the duration of an ``async with`` block. It shows only new output.
+        """Attaches to the main process of a task for the duration of an ``async with`` block.
+
+        Only the output that is written after attaching is received.
 
         Args:
-            target: the task. A standalone container may be attached to before it starts.
+            target: the task. You can attach to a standalone container before it starts.
             stdin: also connect to standard input, if the task keeps it open.
             size: resizes the task's terminal to these rows and columns, unless they are zero.
         """
@@ -196,15 +206,16 @@ class Tasks(Objects[Task]):
     async def forward_port(
         self, target: str, port: int, *, local_port: int = 0, address: str = "127.0.0.1"
     ) -> AsyncIterator[int]:
-        """Forwards a local TCP port to a task for the duration of an ``async with`` block, and yields that port.
+        """Forwards a local TCP port to a task for the duration of an ``async with`` block, and yields the local port.
 
-        It needs the same rights as `exec`. A connection that fails is reset, and causes a notice.
+        This needs the same permissions as `exec`. If a forwarded connection fails, it is reset and a notice is sent.
 
         Args:
-            target: is looked up again for each connection, so a service stays reachable after an update.
+            target: the task or service. It is looked up again for each connection, so a service stays reachable after
+                an update.
             port: the task's port. It need not be published.
-            local_port: the port to listen on, or 0 for any free one.
-            address: the IP address to listen on. Everyone who reaches it can connect to the task.
+            local_port: the port to listen on, or 0 for any free port.
+            address: the IP address to listen on. Everyone who can reach this address can connect to the task.
 
         Raises:
             FailedPrecondition: the local port is in use.
@@ -222,13 +233,15 @@ class Tasks(Objects[Task]):
     def copy_from(
         self, target: str, path: str, *, follow_link: bool = False, contents_only: bool = False
     ) -> AsyncGenerator[bytes]:
-        """Yields a tar archive of a file or directory in chunks. It comes from the node: do not trust its names.
+        """Copies a file or directory out of a task, and yields it as a tar archive in chunks.
+
+        The node creates the archive, so do not trust the file names in it when you extract it.
 
         Args:
             target: the task.
-            path: the path in the container. The names in the archive start with its last component.
-            follow_link: if the path is a symbolic link, copy its target.
-            contents_only: start the names with ``.`` instead.
+            path: the path in the container. The names in the archive start with the path's last component.
+            follow_link: if the path is a symlink, copy its target.
+            contents_only: start the names in the archive with ``.`` instead of the path's last component.
         """
         call = RelayCall(copy_out=calls.CopyOutCall(path=path, follow_link=follow_link, contents_only=contents_only))
         return self._download(target, call, "copy from")
@@ -248,16 +261,19 @@ class Tasks(Objects[Task]):
         pause: bool = True,
         config: Mapping[str, object] | None = None,
     ) -> calls.ImageSummary:
-        """Creates an image on a task's node from its files and settings. Volumes, secrets and configs are left out.
+        """Creates an image from a task's files and settings, as ``docker commit`` does, and returns it.
+
+        The image is stored on the task's node. Volumes, secrets and configs are left out.
 
         Args:
             target: the task.
             reference: the image's name, if any.
-            changes: Dockerfile instructions for its configuration, such as ``CMD ["/bin/sh"]``.
-            author: its author.
-            message: the comment in its history.
+            changes: Dockerfile instructions to apply to the image's configuration, such as ``CMD ["/bin/sh"]``.
+            author: the image's author.
+            message: the comment in the image's history.
             pause: pause the task while its files are read.
-            config: settings that override the task's, as in an image's configuration, such as ``{"User": "app"}``.
+            config: settings that override the task's, in the format of an image's configuration, such as ``{"User":
+                "app"}``.
         """
         call = calls.ImageCommitCall(reference=reference, changes=changes, author=author, message=message, pause=pause)
         call.config_json = json.dumps(config or {})
@@ -274,14 +290,16 @@ class Tasks(Objects[Task]):
         source_is_directory: bool = False,
         contents_only: bool = False,
     ) -> None:
-        """Extracts a tar archive in a task. If reading `archive` fails, the copy is cancelled with that exception.
+        """Copies files into a task, by extracting a tar archive in its container.
+
+        If reading `archive` raises an exception, the copy is cancelled and that exception is raised.
 
         Args:
             target: the task.
             path: an existing directory in the container, unless `source_name` is given.
-            archive: the archive, whole or in chunks.
-            keep_owners: keep the archive's owners. Otherwise root owns the files.
-            source_name: the one file or directory that the archive holds. `path` then follows the rules of
+            archive: the tar archive, whole or in chunks.
+            keep_owners: keep the owners that are recorded in the archive. Otherwise root owns the files.
+            source_name: the name of the single file or directory in the archive. `path` then follows the rules of
                 ``docker cp``, so it may also be a file to replace or a new name.
             source_is_directory: whether `source_name` is a directory.
             contents_only: copy that directory's contents without the directory itself.
@@ -331,7 +349,9 @@ class Tasks(Objects[Task]):
         await self._call(target, RelayCall(pause=calls.PauseCall(paused=False)), "unpause")
 
     async def kill(self, target: str, signal: str | int = "KILL") -> int | None:
-        """Sends a signal, by name or number, to the main process. The restart policy applies if it exits.
+        """Sends a signal, given by name or number, to a task's main process.
+
+        If the process exits, the restart policy applies.
 
         Returns:
             The exit code after SIGKILL. For other signals, it returns None without waiting.
@@ -340,18 +360,20 @@ class Tasks(Objects[Task]):
         return result.exit_code if result.HasField("exit_code") else None
 
     async def stop(self, target: str, *, signal: str | int = "", grace_ms: int | None = None) -> None:
-        """Runs the ``pre_stop`` hooks, signals the main process and waits for its exit. The restart policy applies.
+        """Stops a task gracefully: runs its ``pre_stop`` hooks, signals its main process and waits for it to exit.
+
+        The restart policy then applies, so the task may be replaced.
 
         Args:
             target: the task.
-            signal: replaces the container's stop signal.
-            grace_ms: replaces the container's time between that signal and SIGKILL.
+            signal: the signal to send instead of the container's stop signal.
+            grace_ms: the time between that signal and SIGKILL. None uses the container's own grace period.
         """
         call = RelayCall(kill=calls.KillCall(signal=str(signal), stop=True, grace_ms=grace_ms))
         await self._call(target, call, "stop")
 
     async def remove_container(self, task_id: str) -> None:
-        """Hides an exited task from Docker's list of containers. It stays in its service's history."""
+        """Hides an exited task from the Docker API's list of containers. The task stays in its service's history."""
         await self._remove(task_id, container_only=True)
 
     def _stream(self, target: str, call: RelayCall, verb: str) -> NodeStream:

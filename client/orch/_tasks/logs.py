@@ -1,4 +1,4 @@
-"""Reads and follows logs."""
+"""Reads and follows the logs of tasks, for `Tasks.logs`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from orch_support.clock import now_unix_ms
 
 
 async def read_logs(connection: Connection, request: LogsRequest, *, reconnect: bool) -> AsyncGenerator[list[LogLine]]:
-    """Yields batches of lines. With `reconnect`, followed logs resume where they left off after an outage."""
+    """Streams a logs request, and yields the log lines in batches.
+
+    With `reconnect`, following resumes after an outage at the line where it left off.
+    """
     action = "read the logs"
     options = request.options
     now_ms = now_unix_ms()
@@ -37,6 +40,6 @@ async def read_logs(connection: Connection, request: LogsRequest, *, reconnect: 
 
 
 def check_search_text(text: str) -> None:
-    """Raises `InvalidArgument` for a text that cannot be searched for."""
+    """Checks that a text for searching logs is a single line of valid UTF-8, and raises `InvalidArgument` if not."""
     if re.search(r"[\n\ud800-\udfff]", text):
         raise InvalidArgument("cannot search the logs", "the text is not one line of UTF-8", "search for a part of it")

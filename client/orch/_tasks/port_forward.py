@@ -1,4 +1,4 @@
-"""Forwards the connections to a local port to a task, each over a stream of its own."""
+"""Forwards the TCP connections of a local port to a task, with a separate `NodeStream` for each connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,14 @@ from orch_support.sockets import reset_on_close
 async def forwarding(
     open_stream: Callable[[], NodeStream], address: str, port: int, what: str, on_notice: NoticeHandler
 ) -> AsyncIterator[int]:
-    """Listens for the duration of the block, and yields the port. `what` starts the notice of a failed connection."""
+    """Listens on a local TCP port for the duration of the block, and yields the port's number.
+
+    Each accepted connection is forwarded over a new stream from `open_stream`. If that fails, the connection is reset,
+    and `on_notice` gets a notice with `what` as its headline.
+
+    Raises:
+        FailedPrecondition: it is not possible to listen on the address and port.
+    """
     connections: set[asyncio.Task[None]] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -30,7 +37,7 @@ async def forwarding(
         except OrchError as error:
             on_notice(Notice(what, error.why or error.what, error.advice))
         except OSError:
-            pass  # the local program has gone
+            pass  # The local application has closed the connection.
         finally:
             if not is_complete:
                 reset_on_close(writer.get_extra_info("socket"))
@@ -64,7 +71,8 @@ async def _copy(stream: NodeStream, reader: asyncio.StreamReader, writer: asynci
         while data := await reader.read(65536):
             yield data
 
-    writer.transport.set_write_buffer_limits(0)  # nothing is left to send when the stream ends
+    # Make `drain` flush everything, so that no data is still buffered when the stream ends.
+    writer.transport.set_write_buffer_limits(0)
     stream.upload(chunks())
     async for output in stream:
         if output.end_of_data:

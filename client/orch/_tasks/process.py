@@ -1,4 +1,4 @@
-"""A process in a task, with its standard streams."""
+"""Defines `Process`, the client's connection to the standard streams of a process in a task."""
 
 from __future__ import annotations
 
@@ -11,37 +11,38 @@ from orch_proto.node_pb2 import ExecOutput, RelayInput, RelayOutput, TerminalSiz
 from orch_rpc.errors import ResourceExhausted
 
 MAX_OUTPUT_BYTES: Final = 16 * 1024 * 1024
-#: Docker's exit code for a process whose real one was lost.
+#: The exit code that Docker reports for a process whose real exit code was lost.
 _EXIT_UNKNOWN: Final = 255
 
 
 @dataclass(frozen=True)
 class ExecResult:
-    """The outcome of a process that has exited."""
+    """The exit code and output of a process that has exited."""
 
-    #: As in a shell: 126 if the program cannot run, 127 if it is missing, and 128 + N after signal N.
+    #: The exit code, with a shell's conventions: 126 if the executable cannot be run, 127 if it is missing, and 128 + N
+    #: after signal N.
     exit_code: int
-    #: Everything that it wrote to standard output.
+    #: Everything that the process wrote to standard output.
     stdout: bytes
-    #: Everything that it wrote to standard error.
+    #: Everything that the process wrote to standard error.
     stderr: bytes
 
 
 class Process:
-    """A connection to a process in a task. Get one from `Tasks.spawn` or `Tasks.attach`.
+    """A connection to the standard streams of a process in a task. `Tasks.spawn` and `Tasks.attach` return one.
 
-    Entering it with ``async with`` waits for the node's first answer, and leaving the block disconnects. Entering and
-    reading raise `OrchError` if the call fails. As with pipes, a process blocks if nobody reads its output.
-    Cancelling a read, as a timeout does, also disconnects.
+    Entering it with ``async with`` waits for the node's first response, and leaving the block disconnects. Cancelling a
+    read, as a timeout does, also disconnects. Entering and reading raise `OrchError` if the call fails. As with pipes,
+    the process blocks if nobody reads its output.
     """
 
     def __init__(self, stream: NodeStream, *, has_terminal: bool = False, has_stdin: bool = False) -> None:
         self._stream = stream
         self._unread: RelayOutput | None = None
         self._has_ended = False
-        #: Whether it has a terminal. All output is then standard output.
+        #: Whether the process has a terminal. If so, all its output arrives as standard output.
         self.has_terminal = has_terminal
-        #: Whether it receives what `write` sends.
+        #: Whether the process's standard input is connected, so that it receives what `write` sends.
         self.has_stdin = has_stdin
         #: The exit code, once all output has been read. It stays None after `detach`.
         self.exit_code: int | None = None
@@ -68,14 +69,17 @@ class Process:
         return message
 
     async def output(self) -> AsyncIterator[ExecOutput]:
-        """Yields chunks with the bytes ``stdout`` and ``stderr``, until the process exits or is detached."""
+        """Yields the process's output until it exits or is detached.
+
+        Each chunk has the fields ``stdout`` and ``stderr``, which are bytes.
+        """
         while not self._has_ended:
             message = await self._receive()
             if message.HasField("exec_output"):
                 yield message.exec_output
 
     async def wait(self) -> int | None:
-        """Discards the output, and returns `exit_code` when the process exits or is detached."""
+        """Waits until the process exits or is detached, and returns `exit_code`. The output is discarded."""
         while not self._has_ended:
             await self._receive()
         return self.exit_code
@@ -88,7 +92,8 @@ class Process:
         """
         reason = b""
         while (message := await self._receive()).HasField("exec_output"):
-            if message.exec_output.stdout:  # this can overtake the report of the start
+            # Standard output can arrive before the message that the command has started.
+            if message.exec_output.stdout:
                 self._unread = message
                 break
             reason = message.exec_output.stderr
@@ -112,25 +117,42 @@ class Process:
         return ExecResult(_EXIT_UNKNOWN if self.exit_code is None else self.exit_code, bytes(stdout), bytes(stderr))
 
     async def write(self, data: bytes) -> None:
-        """Writes to standard input, and waits if the process is slow. Raises `Cancelled` after its exit."""
+        """Writes to the process's standard input, and waits if the process is not reading fast enough.
+
+        Raises:
+            Cancelled: the process has exited.
+        """
         await self._stream.write(data)
 
     async def close_input(self) -> None:
-        """Closes standard input. The main process of a service's task keeps it open for other clients."""
+        """Closes the process's standard input.
+
+        For the main process of a service's task, standard input stays open for other clients.
+        """
         await self._stream.send(RelayInput(end_of_data=True))
 
     def feed(self, writer: Coroutine[Any, Any, None]) -> None:
-        """Runs a coroutine that writes input until the process exits. If it fails, reading raises its exception."""
+        """Runs a coroutine that writes input in the background, and cancels it when the process exits.
+
+        If the coroutine fails, the next read raises its exception.
+        """
         self._stream.feed(writer)
 
     def resize(self, rows: int, columns: int) -> None:
-        """Resizes the terminal, in characters. It has no effect while the process is not reading its input."""
+        """Resizes the process's terminal to the given rows and columns.
+
+        The request is dropped while unread input is blocking the stream.
+        """
         self._stream.send_now(RelayInput(resize=TerminalSize(rows=rows, columns=columns)))
 
     def send_signal(self, number: int) -> None:
-        """Sends a signal. It is dropped while unread input is blocking the stream."""
+        """Sends a signal to the process. The signal is dropped while unread input is blocking the stream."""
         self._stream.send_now(RelayInput(signal=number))
 
     def detach(self) -> None:
-        """Leaves the process running. Read the output to its end, or call `wait`, to be sure that this took effect."""
+        """Detaches from the process and leaves it running.
+
+        The request is sent in the background. To be sure that it has taken effect, read the output to its end or call
+        `wait`.
+        """
         self._stream.feed(self._stream.send(RelayInput(detach=True)))

@@ -18,27 +18,30 @@ from orch_docker.container_state import is_running
 from orch_proto.node_pb2 import NodeCall, TaskStats, TaskStatsCall
 from orch_proto.objects_pb2 import Node, Task
 
-#: Slightly longer than the time for which nodes cache a sample.
+#: The interval between samples. It is slightly longer than the time for which nodes cache a sample.
 _INTERVAL_S: Final = 1.1
 _ACTION: Final = "read the resource usage of tasks"
 
 
 @dataclass(frozen=True)
 class StatsSample:
-    """The resource usage of tasks at two times. The difference between the counters gives rates, such as CPU load."""
+    """Two consecutive readings of the tasks' resource counters.
 
-    #: The tasks, abridged as by ``brief``. Those that are not running have no counters.
+    The difference between the readings gives rates, such as the CPU load.
+    """
+
+    #: The tasks, without the fields that ``brief`` omits. Tasks that are not running have no counters.
     tasks: list[Task]
-    #: Their nodes by ID.
+    #: The tasks' nodes, by node ID.
     nodes: dict[str, Node]
-    #: The counters of the sample before, by task ID.
+    #: The counters of the previous reading, by task ID.
     previous: dict[str, TaskStats]
     #: The latest counters by task ID.
     current: dict[str, TaskStats]
 
 
 async def read_stats(connection: Connection, task: Task) -> TaskStats | None:
-    """Returns the counters of one task, or None if it is not running."""
+    """Returns the resource counters of one task, or None if the task is not running."""
     ask = partial(call_nodes, connection, NodeCall(task_stats=TaskStatsCall(task_ids=[task.id])), _ACTION, task.node_id)
     found = (await ask())[0].result.task_stats.stats
     if not found and is_running(task):
@@ -48,7 +51,10 @@ async def read_stats(connection: Connection, task: Task) -> TaskStats | None:
 
 
 async def follow_stats(connection: Connection, tasks: Objects[Task], stack: str) -> AsyncGenerator[StatsSample]:
-    """Yields samples of the nodes that run the tasks, also after an outage."""
+    """Yields a `StatsSample` of all tasks, or of a stack's tasks, about once per second.
+
+    It polls the nodes that run the tasks, and retries during an outage of the managers.
+    """
 
     async def sample(previous: dict[str, TaskStats]) -> StatsSample:
         listed = await (tasks.list(brief=True, stack=stack) if stack else tasks.list(brief=True))
