@@ -1,6 +1,7 @@
-"""Finds the access rules that a request declares, checks them, and warns of what stays open.
+"""Works out which access rules a request declares, validates them, and warns about hosts that remain open.
 
-`store.access_rules` applies them.
+Access rules (`allow_ips`, `basic_auth` and `forward_auth`) say who may use a routed host, and are declared in the
+host's route without a path. `store.access_rules` applies the declarations when the transaction ends.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support.text import first_few
 
 _NAMED: Final = 5
-#: What a password adds to an `AssignedAccessRules`.
+#: The bytes that each basic auth password adds to the `AssignedAccessRules` message that nodes receive.
 _DIGEST_BYTES: Final = 34
 
 
 class AdmittedAccessRules(NamedTuple):
-    """The result of `admit_access_rules`."""
+    """The result of `admit_access_rules`: the access rules that a request declares, and warnings for the user."""
 
-    #: For `Transaction.declared_access_rules`.
+    #: The declared rules by host name, where None opens the host. They belong in `Transaction.declared_access_rules`.
     declared: AccessRulesByHost
     warnings: list[str]
 
@@ -65,17 +66,20 @@ class AdmittedAccessRules(NamedTuple):
 def admit_access_rules(
     reader: StoreReader, written: Collection[StoreObject], declarers: Collection[str], what: str, *, is_deploy: bool
 ) -> AdmittedAccessRules:
-    """Checks what a request does to access rules.
+    """Validates a request's changes to the access rules of routed hosts, and returns the rules that it declares.
 
     Args:
         reader: the state before the request.
-        written: what it creates and updates. The services get their access rules, which saves a second write.
-        declarers: the names of the services whose specs the user has sent. A rollback has none.
+        written: the objects that the request creates and updates. The services among them are modified in place to
+            carry their new access rules, which saves a second write.
+        declarers: the names of the services whose specs the user has sent. This is empty for a rollback.
         what: the first part of error messages.
-        is_deploy: whether the specs come from a file. An update repeats what is stored, so only its changes count.
+        is_deploy: whether the specs come from a stack file. A service update repeats the stored spec, so only the rules
+            that it changes count as declared.
 
     Raises:
-        OrchError: the passwords are not valid, the forward-auth service is another team's, or the rules are too large.
+        OrchError: a basic auth secret is invalid, the forward-auth service belongs to another team, or the rules are
+            too large.
     """
     after = PendingState(reader)
     for item in written:
@@ -87,7 +91,8 @@ def admit_access_rules(
     originals = {service_id: reader.get(Service, service_id) for service_id in edited}
     copied_bytes = 0
     for service in with_settled_access_rules(after, originals, declared):
-        # Each service of a host gets its access rules, so a small request can ask for gigabytes.
+        # Every service on a host gets a copy of the host's access rules, so a small request could otherwise allocate
+        # gigabytes.
         copied_bytes += sum(each.ByteSize() for each in service.protected_hosts.values())
         if copied_bytes > defaults.TRANSACTION_BYTES:
             why = f"the access rules of all services have more than {defaults.TRANSACTION_BYTES} bytes"
@@ -110,7 +115,10 @@ def admit_access_rules(
 def declare_access_rules(
     transaction: Transaction, written: Collection[Service], declarers: Collection[str], what: str
 ) -> list[str]:
-    """Applies `admit_access_rules` to services that a transaction is about to write. Returns the warnings."""
+    """Validates the access rules of services that a transaction is about to write, and declares them in it.
+
+    This is `admit_access_rules` for writes other than a deploy. Returns warnings for the user.
+    """
     declared, warnings = admit_access_rules(transaction, written, declarers, what, is_deploy=False)
     transaction.declared_access_rules.update(declared)
     return warnings
@@ -119,7 +127,11 @@ def declare_access_rules(
 def _declarations(
     before: StoreReader, after: StoreReader, declaring: Iterable[Service], what: str, *, is_deploy: bool
 ) -> tuple[dict[str, HostAccessRules | None], list[str]]:
-    """Returns the access rules that some services declare, and warnings."""
+    """Returns the access rules that the given services declare in their routes, and warnings for the user.
+
+    The rules are keyed by host name. None means that the host's rules were removed, so that the host is open to
+    everybody.
+    """
     declared: dict[str, HostAccessRules | None] = {}
     warnings: list[str] = []
     targets = forward_auth_targets(after)
@@ -146,10 +158,12 @@ def _declarations(
 def _renewed_access_rules(
     before: StoreReader, after: StoreReader, declaring: Collection[Service], declared: AccessRulesByHost
 ) -> Iterator[tuple[str, HostAccessRules]]:
-    """Yields the owner's other access rules whose forward-auth service has got its route, or whose secret changed.
+    """Yields the existing access rules that a request must refresh although it does not declare them, by host.
 
-    `docker stack deploy` may create a forward-auth service after the access rules. Only rules that no route declares
-    take the passwords of declared ones.
+    This covers the other hosts of the same services and stacks, in two cases. The forward-auth service may only now
+    have received its route, because `docker stack deploy` can create that service after the access rules. Or the
+    request may declare a new version of the basic auth secret that the rules name. A host takes that new secret only if
+    no route declares the host's rules any more.
     """
     routed = [service for service in declaring if service.spec.endpoint.routes]
     ids = {service.id for service in routed}
@@ -169,7 +183,11 @@ def _renewed_access_rules(
 
 
 def _forward_auth_route_path(targets: ForwardAuthTargets, stored: HostAccessRules) -> str:
-    """Returns the path that a forward-auth address is bound to, or the longer one at which its owner now answers it."""
+    """Returns the up-to-date value of `forward_auth_route_path` for a host's stored access rules.
+
+    That field is the path of the route that answers the forward-auth requests. It changes only if the same owner now
+    answers them through a route with a longer path.
+    """
     target = targets.find(stored.access_rules)
     if target is None or owner_key(target.service) != stored.forward_auth_owner:
         return stored.forward_auth_route_path
@@ -177,9 +195,10 @@ def _forward_auth_route_path(targets: ForwardAuthTargets, stored: HostAccessRule
 
 
 def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[str], what: str) -> None:
-    """Limits the copies of a wildcard's routes that the protected hosts below it could need.
+    """Rejects a request that could make the proxy need too many copies of a wildcard host's routes.
 
-    The copies arise from a removal or a rollback, which is never refused, so the limit applies in advance.
+    When a protected host loses its own routes, it is served by a copy of the routes of its wildcard. That happens in a
+    removal or a rollback, which is never refused, so the limit is enforced in advance on the worst case.
     """
     for wildcard in sorted(set(map(wildcard_of, hosts))):
         count = _wildcard_route_copies(after, wildcard)
@@ -195,8 +214,9 @@ def _check_wildcards(before: StoreReader, after: StoreReader, hosts: Iterable[st
 
 
 def _check_sizes(after: StoreReader, hosts: Iterable[str], what: str) -> None:
-    """Limits what the nodes get for each service of some hosts."""
-    if current_call().caller.user_role is UserRole.READ:  # whose plan must not depend on a secret's content
+    """Rejects a request if the access rules that nodes receive for any service on these hosts would be too large."""
+    # A read-only user's dry run must not reveal anything about a secret's content.
+    if current_call().caller.user_role is UserRole.READ:
         return
 
     @cache
@@ -239,9 +259,14 @@ def _admit(
     *,
     what: str,
 ) -> HostAccessRules:
-    """Checks only what is new, so that what runs can be deployed again."""
+    """Validates the access rules of one route, and returns them in their stored form.
+
+    The basic auth secret and the forward-auth service are checked only if they differ from the `present` rules, so that
+    a running stack can always be redeployed.
+    """
     rules = route.access_rules
-    is_reader = current_call().caller.user_role is UserRole.READ  # whose plan must not depend on a secret's content
+    # A read-only user's dry run must not reveal anything about a secret's content.
+    is_reader = current_call().caller.user_role is UserRole.READ
     if rules.basic_auth_id not in ("", present.access_rules.basic_auth_id) and not is_reader:
         subject = f"service {name_of(service)}: secret {rules.basic_auth} cannot protect {route.host}"
         secret = after.get(Secret, rules.basic_auth_id) or Secret()
@@ -285,7 +310,10 @@ def _forward_auth_warnings(
 
 
 def _unusable_forward_auth(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
-    """Warns of the forward-auth services that have the right owner, and still let nobody in."""
+    """Yields a warning for each host whose forward-auth service has the right owner but cannot let anybody in.
+
+    Either the proxy cannot query that service, or the host's own access rules block the service's sign-in page.
+    """
     targets = forward_auth_targets(after)
     for host in hosts:
         stored = access_rules_of(after, host) or HostAccessRules()
@@ -305,9 +333,13 @@ def _shown(owner: str) -> str:
 
 
 def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
-    """Warns where access rules cover more or less than their owner may think. Leaving routes do not count."""
+    """Yields warnings where access rules protect more or less than their owner probably expects.
+
+    An example is a protected service that is also reachable through a published port. The routes of services that are
+    being removed are ignored.
+    """
     services = {each.id: each for host in hosts for each in claimants(after, host)}
-    # The hosts below a wildcard are in its stack.
+    # A wildcard and the hosts that match it belong to one stack, so the stack's other services may be affected too.
     for stack_id in {each.stack_id for each in services.values() if each.stack_id and each.protected_hosts}:
         services |= {each.id: each for each in after.find(Service, stack_id=stack_id)}
     staying = sorted((each for each in services.values() if not is_leaving(each)), key=name_of)
@@ -330,7 +362,10 @@ def _gap_warnings(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:
 
 
 def _wildcard_warnings(after: StoreReader, unrouted: Iterable[str]) -> Iterator[str]:
-    """Names the protected hosts that a wildcard route serves, or will serve when their own routes have left."""
+    """Yields a warning for each host that has lost its routes but keeps its access rules.
+
+    This happens if a wildcard route serves the host, or will serve it once the host's own routes are gone.
+    """
     for host in sorted(unrouted):
         wildcard = wildcard_of(host)
         has_own_rules = access_rules_of(after, host) not in (None, access_rules_of(after, wildcard))

@@ -9,10 +9,13 @@ from orch_rpc.errors import InvalidArgument
 
 
 def keep_count(spec: ServiceSpec, current: Service | None) -> str:
-    """Gives a spec the current count, within its bounds. A count of 0 stops the service, as it does any other.
+    """Overwrites the replica count in an autoscaled service's new spec with the service's current count.
+
+    The count is clamped to the autoscaler's minimum and maximum. A spec that asks for 0 replicas is left alone, because
+    that stops an autoscaled service like any other.
 
     Returns:
-        A warning if that is not the count in the spec, or an empty string.
+        A warning if a changed count in the spec was overridden, or an empty string.
     """
     wanted = spec.mode.replicated.replicas
     if not spec.HasField("autoscale") or not wanted:
@@ -27,7 +30,7 @@ def keep_count(spec: ServiceSpec, current: Service | None) -> str:
 
 
 def check_count(spec: ServiceSpec, what: str) -> None:
-    """Refuses to scale an autoscaled service to a count outside its bounds, other than 0."""
+    """Rejects a replica count outside an autoscaled service's minimum and maximum. A count of 0 is allowed."""
     config, count, name = spec.autoscale, spec.mode.replicated.replicas, spec.annotations.name
     if spec.HasField("autoscale") and count not in (0, clamped(config, count)):
         reason = f"service {name} is autoscaled from {config.min_replicas} to {config.max_replicas} replicas"

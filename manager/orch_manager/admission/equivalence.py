@@ -19,20 +19,24 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_support.units import parse_size_bytes
 
 _CONTAINER_PARTS: Final = ("stop_signal", "cap_add", "cap_drop", "ulimits", "hosts", "mounts", "secrets", "configs")
-#: These keep their spelling even if something beside them changes.
+#: Fields that are compared individually, so that they keep their stored form even if a sibling field changes.
 _INNER_PARTS: Final = (*(f"task.container.{name}" for name in _CONTAINER_PARTS), "endpoint.ports", "endpoint.mode")
 _TASK_PARTS: Final = ("container", "resources", "restart", "placement", "log_driver", "networks")
 _SERVICE_PARTS: Final = ("endpoint", "update", "rollback")
 
 
 def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
-    """Returns the spec with equivalent parts replaced by their stored form, so that they compare as unchanged."""
+    """Returns a copy of a new spec in which every part that is equivalent to the stored spec has the stored form.
+
+    Differences in notation, such as the order of a list or an explicit default, then do not count as changes and do not
+    restart tasks.
+    """
     if spec == current:
         return spec
     new, old = _canonical(spec), _canonical(current)
     result = copy_spec(spec)
     for placement in (new.task.placement, old.task.placement):
-        placement.ClearField("team_constraints")  # admission sets them afterwards
+        placement.ClearField("team_constraints")  # Admission sets the team's constraints later.
     if new.task.container.image_digest == old.task.container.image_digest:
         for placement in (new.task.placement, old.task.placement):
             if placement.platforms_from_image:
@@ -52,7 +56,7 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
 
 
 def _canonical(original: ServiceSpec) -> ServiceSpec:
-    """Returns a copy for comparisons only, with unordered lists sorted and without explicit defaults."""
+    """Returns a normalised copy of a spec for comparisons: unordered lists are sorted and explicit defaults removed."""
     spec = copy_spec(original)
     _normalise_container(spec.task.container)
     _drop_defaults(spec.task.restart, condition=types.RESTART_CONDITION_ANY)
@@ -68,7 +72,8 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
     spec.endpoint.ports.sort(key=types.PortConfig.SerializeToString)
     for config in (spec.update, spec.rollback):
         _drop_defaults(config, parallelism=defaults.UPDATE_PARALLELISM, failure_action=types.FAILURE_ACTION_PAUSE)
-    _drop_defaults(spec.rollback, order=types.UPDATE_ORDER_STOP_FIRST)  # that of an update also blocks a rebalance
+    # The same is not done for `spec.update`, where an explicit stop-first has an effect: it blocks a rebalance.
+    _drop_defaults(spec.rollback, order=types.UPDATE_ORDER_STOP_FIRST)
     _drop_empty_messages(spec)
     return spec
 
@@ -85,7 +90,7 @@ def _normalise_container(container: ContainerSpec) -> None:
     container.hosts.sort(key=attrgetter("hostname"))
     for mount in container.mounts:
         mount.target = mount.target.rstrip("/")
-        mount.bind.ClearField("create_on_only_node")  # Docker's client does not say which syntax the file used
+        mount.bind.ClearField("create_on_only_node")  # Docker's client does not say which mount syntax the file used.
         if not mount.source:
             mount.volume.labels.pop(NAMESPACE_LABEL, None)
         if is_local_driver(mount.volume.driver.name):

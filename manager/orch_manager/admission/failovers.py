@@ -1,4 +1,8 @@
-"""Admits ``failover``: it needs managers that can lose one of them, and tasks that a lease can silence."""
+"""Admission checks for volumes with automatic ``failover``.
+
+The cluster needs enough managers to survive the loss of one. The tasks that mount the volume must also be unable to
+bypass fencing, which blocks their traffic when their node's lease expires.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
-    """Checks that the cluster can give a volume automatic failover.
+    """Checks that the cluster has enough managers to enable automatic failover for a volume.
 
     Raises:
         FailedPrecondition: the cluster has too few managers.
@@ -31,13 +35,15 @@ def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
 
 
 def check_fence(reader: StoreReader, service: Service, what: str) -> None:
-    """Checks that a service and its pod cannot answer without the lease of a volume that they mount.
+    """Checks that no member of a service's pod could bypass fencing, if the pod mounts a volume with `failover`.
+
+    Fencing blocks the pod's traffic when its node's lease expires, which prevents split brain.
 
     Raises:
-        FailedPrecondition: they can.
+        FailedPrecondition: a member could keep serving without the lease, for example because it is privileged.
     """
     if not fence_bypass(service.spec.task.container) and not service.spec.task.container.mounts:
-        return  # it neither needs a fence nor endangers one
+        return  # The service mounts nothing that needs fencing, and cannot bypass its pod's fencing.
     members = [
         each for each in pod_services(reader, service) if not each.pending_delete and not each.is_pending_removal
     ]

@@ -1,7 +1,7 @@
-"""Refuses services whose host name is too long once its template is expanded.
+"""Rejects services whose container host name would be too long once its template is expanded.
 
-One node with a long name must not block a deploy, so it is enough that the name fits on some node. Nodes check each
-task again.
+One node with a long name must not block a deploy, so it is enough that the host name fits on some node. Nodes check
+each task again.
 """
 
 from __future__ import annotations
@@ -20,16 +20,18 @@ SAMPLE_NODE = NodeFacts(_SAMPLE_ID, "x", "linux", "x")
 
 
 def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
-    """Checks that the host name of the highest slot fits on a node that meets the service's constraints.
+    """Checks that a service's expanded host name is short enough on at least one node that meets its constraints.
+
+    The template is expanded for the highest slot number, which gives the longest name.
 
     Args:
         reader: the cluster state.
-        spec: the service.
-        what: the operation, for the message.
-        previous: the spec that is replaced. A problem that it already had does not block other changes.
+        spec: the service's new spec.
+        what: the first part of the error message.
+        previous: the spec that is replaced. If it already had the same problem, other changes are not blocked.
 
     Raises:
-        InvalidArgument: the name is too long.
+        InvalidArgument: the host name is too long.
     """
     template = spec.task.container.hostname
     if not template:
@@ -43,7 +45,7 @@ def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: 
 
 
 def sample_task(spec: ServiceSpec) -> Task:
-    """Returns a task of the service's highest slot, with which its placeholders can be filled in."""
+    """Returns a dummy task in a service's highest slot, for expanding the placeholders in the service's templates."""
     task = Task(
         spec=spec.task,
         id=_SAMPLE_ID,
@@ -62,7 +64,7 @@ def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     constraints = constraints_of(spec.task)
     template = spec.task.container.hostname
     first = ""
-    if ".Node" in template:  # otherwise the name is the same on every node
+    if ".Node" in template:  # Otherwise the host name is the same on every node.
         for node in reader.all(Node):
             if first_violated(constraints, node):
                 continue

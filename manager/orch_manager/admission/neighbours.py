@@ -1,4 +1,8 @@
-"""Keeps what a request adds for a team from crowding out other owners, and warns administrators who rely on a team."""
+"""Admission checks that keep teams and administrators from interfering with each other.
+
+A team must not take ports or subnets that other owners need. Administrators get a warning if their services depend on
+something that a team controls.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +32,20 @@ from orch_rpc.errors import PermissionDenied
 
 
 def _port_count(spec: ServiceSpec, current: Service) -> int:
-    """Counts the ports of a spec, and those that the service keeps beside them during the rollout."""
+    """Returns how many ports a service occupies during a rollout: those in the new spec, and the old ones it keeps."""
     declared = set(map(host_port_of, numbered_ports(current, spec.endpoint.ports)))
     claimed = {host_port_of(port) for port in claimed_ports(current) if port.published_port}
     return len(spec.endpoint.ports) + len(claimed - declared)
 
 
 def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSpec], what: str) -> None:
-    """Leaves room in the nodes' port tables, and refuses the ports of other owners.
+    """Checks that a team's specs stay within the team's port limit and publish no port of another owner.
 
-    In host mode, a pending task could otherwise take a port when its owner restarts.
+    The limit leaves room for other owners in the nodes' port tables. Conflicts are rejected in host mode too, because
+    the team's pending task could otherwise take the port while its owner's task restarts.
 
     Raises:
-        PermissionDenied: the specs add too many ports, or one that is taken.
+        PermissionDenied: the specs add too many ports, or a port that is taken.
     """
     if not team or not any(spec.endpoint.ports for spec in specs):
         return
@@ -48,7 +53,7 @@ def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSp
     before = {name: _port_count(item.spec, item) for name, item in services.items()}
     after = {spec.annotations.name: _port_count(spec, services.get(spec.annotations.name, Service())) for spec in specs}
     total = sum((before | after).values())
-    if total > max(defaults.TEAM_PORTS, sum(before.values())):  # a team above the limit may keep what it has
+    if total > max(defaults.TEAM_PORTS, sum(before.values())):  # A team above the limit may keep its ports.
         why = f"team {team} may publish {defaults.TEAM_PORTS} ports in total, and would have {total}"
         raise PermissionDenied(what, why, "publish fewer ports")
     foreign = PortIndex()
@@ -68,10 +73,13 @@ def check_team_ports(reader: StoreReader, team: str, specs: Collection[ServiceSp
 
 
 def check_team_subnets(reader: StoreReader, team: str, spec: NetworkSpec, what: str) -> None:
-    """Checks the subnets of a new network, which all routers make unreachable for other networks.
+    """Checks that a team's new network only uses subnets from the cluster's address pools.
+
+    Every router makes a network's subnets unreachable from all other networks. An arbitrary subnet could therefore cut
+    other stacks off from addresses outside the cluster.
 
     Raises:
-        PermissionDenied: one would cut off other stacks from addresses outside the cluster.
+        PermissionDenied: a subnet is outside the address pools, or overlaps a route on a node.
     """
     if not team or spec.driver in DIRECT_DRIVERS:
         return
@@ -85,7 +93,10 @@ def check_team_subnets(reader: StoreReader, team: str, spec: NetworkSpec, what: 
 
 
 def reliance_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[str]:
-    """Returns one warning for each team whose members control something that the administrators' specs use."""
+    """Returns a warning for each team that controls something which the administrators' service specs use.
+
+    This covers networks, secrets, configs, images, volumes and host directories.
+    """
     if not all_teams(reader):
         return []
     uses: dict[str, list[str]] = {}
@@ -97,7 +108,10 @@ def reliance_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list
 
 
 def _used_things(reader: StoreReader, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yields the owner and a description of each object and each directory of a team that a spec uses."""
+    """Yields (team, description) for each object, image and team-writable directory that a service spec uses.
+
+    The team is an empty string for things that belong to the administrators.
+    """
     teams, container = all_teams(reader), spec.task.container
     for object_id in used_ids(spec):
         if item := reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id):

@@ -1,4 +1,4 @@
-"""Validates driver-specific network options and subnets, and protects the data-path port."""
+"""Validates a network's driver, options and subnets, and keeps the overlay's UDP port free of published ports."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ def _direct(spec: NetworkSpec) -> Iterator[str]:
 
 
 def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
-    """Rejects a data-path port that a service publishes. Client packets would be mistaken for overlay traffic.
+    """Rejects a data-path port (the UDP port for overlay traffic) that a service already publishes.
+
+    Packets from the service's clients would be mistaken for overlay traffic.
 
     Raises:
         FailedPrecondition: a service publishes the port.

@@ -1,7 +1,8 @@
-"""Keeps a team's specs to its own objects and its permissions, whoever writes them.
+"""Checks that a team's specs use only the team's own objects and stay within the team's permissions.
 
-A write of a spec, a change of a team and the schema migration of old state all ask `TeamPermissions`. So every stored
-spec and every unfinished task of a team fits, and nothing needs to be protected from its own team.
+The checks apply whoever writes the spec, even an administrator. `TeamPermissions` is consulted when a spec is written,
+when a team is changed, and when old state is migrated to the current schema. Every stored spec and every unfinished
+task of a team is therefore within the team's permissions, and nothing needs to be protected from its own team.
 """
 
 from __future__ import annotations
@@ -43,20 +44,22 @@ from orch_rpc.errors import Denial, PermissionDenied
 
 
 class Excess(NamedTuple):
-    """Something in a spec that its team may not use."""
+    """A permission violation: something in a spec that the spec's team may not use."""
 
-    #: Completes "it uses ...".
+    #: A phrase that completes "the spec uses ...", such as "port 80".
     what: str
-    #: The option of `orch team update` that would allow it, and its value. Empty if there is none.
+    #: The option of `orch team update` that would allow this, and the option's value. Empty if no option can.
     option: str = ""
     value: str = ""
     denial: Denial = Denial.SCOPE
-    #: The host and path of the route that has it, if any.
+    #: The host and path of the route that causes the violation, or "" if no route does.
     route: str = ""
 
 
 class TeamPermissions:
-    """Finds what resolved specs have beyond a team's objects and permissions.
+    """Finds everything in a team's specs that belongs to another owner or exceeds the team's permissions.
+
+    The references in the specs must already be resolved to IDs.
 
     Args:
         reader: the cluster state.
@@ -78,10 +81,11 @@ class TeamPermissions:
         self._new_services = new_services
 
     def check(self, specs: Collection[Any], what: str) -> None:
-        """Checks specs of any kind. The administrators' specs pass.
+        """Checks specs of any kind against the team's permissions. The administrators' specs always pass.
 
         Raises:
-            PermissionDenied: it names everything that is missing, and the command that allows it.
+            PermissionDenied: a spec uses something that the team may not. The message lists every violation and, if
+                there is one, the command that would allow them all.
         """
         if not self._team.name:
             return
@@ -108,7 +112,11 @@ class TeamPermissions:
         )
 
     def _name(self, spec: Any) -> Iterator[Excess]:
-        """Checks an object's own name. An administrator may give it any that no other owner relies on."""
+        """Yields a violation if an object's own name is reserved for another owner.
+
+        That is a name of another team, or of the default network for standalone containers. An administrator may give a
+        team's object any other name.
+        """
         kind, name = OWNED_KINDS[type(spec)], spec.annotations.name
         owner = owner_by_name(self._reader, kind, name)
         is_default_network = kind is Network and name == defaults.STANDALONE_NETWORK
@@ -122,7 +130,7 @@ class TeamPermissions:
         return published_ports(services)
 
     def excesses(self, spec: Any) -> Iterator[Excess]:
-        """Yields what the spec of a service, network, secret, config or volume has too much."""
+        """Yields the permission violations in the spec of a service, network, secret, config or volume."""
         yield from self._labels(spec.annotations.labels)
         if isinstance(spec, ServiceSpec):
             yield from self._service(spec)
@@ -134,7 +142,7 @@ class TeamPermissions:
             yield from _settings(escalations(spec))
 
     def task_excesses(self, spec: TaskSpec) -> Iterator[Excess]:
-        """Yields what the spec of a task has too much."""
+        """Yields the violations of the team's permissions in a task spec, such as privileges and foreign objects."""
         yield from self._foreign_objects(spec)
         spec = copy.deepcopy(spec)
         for mount in spec.container.mounts:
@@ -162,16 +170,20 @@ class TeamPermissions:
         yield from self._ports(spec.endpoint.ports)
 
     def _ports(self, ports: Iterable[PortConfig]) -> Iterator[Excess]:
-        """Yields the ports that the team may not choose. Those that the cluster assigns are always allowed."""
+        """Yields a violation for each published port number that the team may not choose.
+
+        Ports whose number the cluster assigns are always allowed.
+        """
         for item in ports:
             port = item.published_port
-            # Tasks send from these, so the team would get the replies of other owners' flows.
+            # Tasks use the high UDP ports as source ports, so a team that published one would receive the replies to
+            # other owners' traffic.
             is_source_port = item.protocol == PORT_PROTOCOL_UDP and port > defaults.TEAM_LAST_UDP_PORT
             if not port or lists_port(self._team, port):
                 continue
             if any(lists_port(other, port) for other in all_teams(self._reader).values()):
                 yield Excess(f"port {port} of another team")
-            # A team's list of ports replaces the default range.
+            # If the team has a list of allowed ports, that list replaces the default range.
             elif self._team.ports or port < defaults.TEAM_FIRST_PORT or is_source_port:
                 yield Excess(f"port {port}", "--ports", str(port))
 
@@ -179,7 +191,7 @@ class TeamPermissions:
         required = required_by_container(ContainerSpec(), required_features(spec))
         yield from self._privileges(required)
         rest = copy.deepcopy(spec)
-        if required:  # the privileges stand for these settings, so they are not checked twice
+        if required:  # The privileges cover the driver and its options, so those are not checked again.
             rest.ClearField("driver")
             rest.ClearField("driver_options")
         yield from _settings(escalations(rest))
@@ -218,7 +230,11 @@ class TeamPermissions:
                 yield Excess(f"image {source.image} of another team")
 
     def _content(self, kind: Kind, object_id: str) -> Iterator[Excess]:
-        """Checks a secret or config. One that is not stored is new in the same stack, or is gone."""
+        """Yields a violation if a secret or config belongs to another owner.
+
+        An ID that is not in the store passes, because the object is either created by the same deploy or has been
+        deleted.
+        """
         item = self._reader.get(kind, object_id)
         if item is not None and owner_of(item) != self._team.name:
             yield Excess(f"{label_of(kind)} {name_of(item)}")
@@ -233,7 +249,10 @@ class TeamPermissions:
             yield Excess(f"the fixed address {address} on the shared network {name_of(network)}")
 
     def _labels(self, labels: Mapping[str, str]) -> Iterator[Excess]:
-        """Checks the label of a stack, because filters, short service names and metrics rely on it."""
+        """Yields a violation if the stack namespace label names a stack outside the team.
+
+        Filters, short service names and metrics all trust this label.
+        """
         stack = labels.get(NAMESPACE_LABEL)
         if stack is not None and not self._has_name(Stack, stack):
             yield Excess(f"the label {NAMESPACE_LABEL}={stack}")
@@ -248,7 +267,7 @@ class TeamPermissions:
         start, placeholder, _ = source.partition("{{")
         if not placeholder:
             return volume_owner(self._reader, source) == self._team.name
-        # A placeholder can expand to anything, so the team must have every name that starts like this one.
+        # A placeholder can expand to anything, so the team must own every volume name with this prefix.
         if name_owner(all_teams(self._reader), source) != self._team.name:
             return False
         if any(entry.startswith(start) for entry in self._team.reserved_names):
@@ -257,7 +276,11 @@ class TeamPermissions:
 
 
 def volume_owner(reader: StoreReader, name: str) -> str:
-    """Returns who owns a volume. An anonymous one outlasts its creator, and passes from one container to the next."""
+    """Returns the name of the team that owns a volume, or `ADMINISTRATORS`.
+
+    An anonymous volume belongs to the team of the service or task that created it. It can outlive its creator and pass
+    to another container, and then belongs to the team of the container that mounts it.
+    """
     key = creator_key(name)
     if not key:
         return owner_by_name(reader, Volume, name)
@@ -270,19 +293,25 @@ def volume_owner(reader: StoreReader, name: str) -> str:
 
 
 def network_needs(reader: StoreReader, spec: TaskSpec, new_networks: Mapping[str, NetworkSpec]) -> Iterator[str]:
-    """Yields the features that a task's networks need. `new_networks` has those that are not stored yet, by ID."""
+    """Yields the node features that a task's networks require, from which the task's network privileges follow.
+
+    `new_networks` has the specs of the networks that are not stored yet, by ID.
+    """
     for attachment in spec.networks:
         network = reader.get(Network, attachment.target)
         yield from required_features(network.spec if network else new_networks.get(attachment.target, NetworkSpec()))
 
 
 def published_ports(specs: Iterable[ServiceSpec]) -> set[int]:
-    """Returns the ports that services have chosen."""
+    """Returns the port numbers that these specs publish explicitly, without those that the cluster assigns."""
     return {port.published_port for spec in specs for port in spec.endpoint.ports if port.published_port}
 
 
 def _volumes_needing(privilege: str, container: ContainerSpec) -> str:
-    """Explains a privilege that the stack file does not name, because a volume's type implies it."""
+    """Returns a message suffix that names the volumes whose file system type requires a privilege, or "".
+
+    The stack file does not name such a privilege, so the user could not otherwise tell why it is needed.
+    """
     return "".join(
         f" (to mount volume {mount.source} of type {file_system.type})"
         for mount in container.mounts
@@ -291,14 +320,15 @@ def _volumes_needing(privilege: str, container: ContainerSpec) -> str:
 
 
 def describe_excesses(subject: str, excesses: Iterable[Excess]) -> str:
-    """Returns a clause such as "service shop_web uses host-network, port 80"."""
+    """Returns an error clause that lists a spec's violations, such as "service shop_web uses host-network, port 80"."""
     return f"{subject} uses {', '.join(dict.fromkeys(excess.what for excess in excesses))}"
 
 
 def allowing_command(team: Team, excesses: Sequence[Excess], used_ports: Iterable[int]) -> str:
-    """Returns the command that allows a team all these things, or an empty string if there is none.
+    """Returns the `orch team update` command that would permit all these violations, or "" if no command can.
 
-    A list of ports replaces the default range, so it includes the `used_ports`.
+    A team's list of ports replaces the default range, so the suggested list also includes `used_ports`, the ports that
+    the team already publishes.
     """
     if not all(excess.option for excess in excesses):
         return ""
@@ -315,8 +345,9 @@ def allowing_command(team: Team, excesses: Sequence[Excess], used_ports: Iterabl
 
 
 def set_team_constraints(spec: TaskSpec, team: Team) -> None:
-    """Gives a spec the placement constraints of its team."""
-    if spec.placement.team_constraints != team.constraints:  # An assignment would add an empty placement.
+    """Copies a team's placement constraints into a task spec."""
+    # An unconditional assignment would add an empty placement message to the spec.
+    if spec.placement.team_constraints != team.constraints:
         spec.placement.team_constraints[:] = team.constraints
 
 

@@ -1,4 +1,4 @@
-"""Admits the members of pods."""
+"""Admission checks for pods, which consist of a main service and the sidecars that share its network namespace."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ from orch_rpc.errors import FailedPrecondition
 def admit_pods(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str, pruned: Collection[str]
 ) -> list[str]:
-    """Checks the pods that a request touches, and gives each sidecar its pod's replica count. Returns warnings.
+    """Checks the pods that a request touches, and returns warnings for the user.
+
+    The specs are modified in place: each sidecar gets the mode and replica count of its pod's main service.
 
     Raises:
-        FailedPrecondition: a member is incompatible with the others.
+        FailedPrecondition: a member is incompatible with the rest of its pod.
     """
     written = {spec.annotations.name: current for spec, current in writes}
     pods = _pods(reader, writes, what, pruned)
@@ -32,7 +34,13 @@ def admit_pods(
 def _pods(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str, pruned: Collection[str]
 ) -> Iterator[list[ServiceSpec]]:
-    """Yields the members of each pod that a request touches, as they will be. The main service comes first."""
+    """Yields the member specs of each pod that a request touches, as they will be after the request.
+
+    The main service comes first in each list.
+
+    Raises:
+        FailedPrecondition: a sidecar's target is invalid, or a pod has too many members.
+    """
     written = {spec.annotations.name: current for spec, current in writes}
     for specs in _specs_by_stack(reader, writes, pruned):
         pods: dict[str, list[ServiceSpec]] = {}
@@ -54,7 +62,10 @@ def _pods(
 def _specs_by_stack(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], pruned: Collection[str]
 ) -> Iterable[dict[str, ServiceSpec]]:
-    """Returns for each stack the written specs and those that stay in their pods, by name."""
+    """Returns the specs that a request writes and those of the other remaining members of their pods.
+
+    The result has one dictionary for each stack, keyed by service name.
+    """
     specs = {}
     for spec, old in writes:
         for mate in pod_services(reader, Service(id=old.id if old else "", spec=spec)):
@@ -93,7 +104,11 @@ def _admit_pod(pod: Sequence[ServiceSpec], written: Mapping[str, Service | None]
 
 
 def _keep_aliases(main: ServiceSpec, old: ServiceSpec, sidecars: Iterable[ServiceSpec]) -> None:
-    """Keeps the names that lead to the main service's sidecars. Docker's clients know nothing of them."""
+    """Restores the sidecars' network aliases in the new spec of a pod's main service.
+
+    The main service has its sidecars' names as aliases. Docker's clients do not know about this, so their updates would
+    drop those aliases.
+    """
     prefix = f"{main.annotations.labels.get(NAMESPACE_LABEL)}_"
     names = {spec.annotations.name.removeprefix(prefix) for spec in sidecars}
     earlier = {item.target: item.aliases for item in old.task.networks}

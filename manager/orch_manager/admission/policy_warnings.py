@@ -1,4 +1,8 @@
-"""Tells whoever changes a volume's policies what that costs, and what stands in its way."""
+"""Builds the warnings about the cost of a volume's btrfs-based policies, and about what keeps them from working.
+
+These policies include `standby` and `failover`. The warnings are shown to the user who changes a volume or a service
+that mounts it.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,10 @@ _TO_PLAIN: Final = f"{{}} will be copied to a plain directory. {_GOES_ON}"
 
 
 def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list[str]:
-    """Returns the warnings about the volumes that a request writes, and those that its services mount.
+    """Returns warnings about the policies of the volumes that a request writes or that its services mount.
+
+    The warnings say what a change implies, such as a conversion to btrfs, and why a policy cannot take effect, such as
+    the lack of a second node for a standby.
 
     Args:
         reader: the state before the volumes are written.
@@ -61,11 +68,11 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
     mounted = {name for item in written if isinstance(item, Service) for name in _sources(item)}
     for name in mounted.difference(records):
         records |= {name_of(record): record for record in after.find(Volume, name=name)}
-    # Each of these is said once, in this order, for all the volumes that it concerns.
+    # Each of these warnings is given once, in this order, and lists all the volumes that it concerns.
     texts = (_ASYNCHRONOUS, _PRICE, _LEASE, _NO_STANDBY, _TO_BTRFS, _TO_PLAIN)
     effects: dict[str, list[str]] = {text: [] for text in texts}
     obstacles: list[str] = []
-    excluded_by = cache(partial(_excluded_nodes, after))  # a service can mount hundreds of volumes
+    excluded_by = cache(partial(_excluded_nodes, after))  # Cached, because one service can mount hundreds of volumes.
     on_btrfs = [name for name in records if any(is_on_btrfs(policies_of(state, name)) for state in (reader, after))]
     for name, volumes in sorted(volumes_by_record(after, (records[name] for name in on_btrfs)).items()):
         old, new = policies_of(reader, name), policies_of(after, name)
@@ -76,7 +83,7 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
         if not is_on_btrfs(old):
             effects[_PRICE].append(name)
         copies = [copy for volume in volumes for copy in copies_of(after, volume) if copy.state == CURRENT]
-        # A copy that was only created is converted too, once a task has started with it.
+        # A copy that has been created but not used yet is converted too, once a task has started with it.
         existing = (copy for volume in volumes for copy in current_copies(after, volume))
         reasons = [_conversion_obstacle(after, copy) for copy in existing if copy.is_subvolume != is_on_btrfs(new)]
         if not all(reasons):
@@ -92,7 +99,7 @@ def _sources(service: Service) -> set[str]:
 
 
 def _conversion_obstacle(reader: StoreReader, copy: VolumeCopy) -> str:
-    """Returns why a copy that has the wrong form will keep it, or an empty string."""
+    """Returns why a volume copy cannot be converted between a plain directory and a btrfs subvolume, or ""."""
     if not copy.is_subvolume and (problem := pool_problem(reader.get(Node, copy.node_id) or Node())):
         where = f"volume {copy.volume} is on {node_name(reader, copy.node_id)}, which has no btrfs"
         return f"{where} ({problem}); it stays a plain directory until you fix that, or move the volume"
@@ -119,7 +126,7 @@ def _node_warnings(
 
 
 def _allowed_nodes(reader: StoreReader, name: str, excluded_by: Callable[[str], set[str]]) -> list[Node]:
-    """Returns the nodes that all services that mount a volume, and their pods, may run on."""
+    """Returns the nodes that are not drained and are eligible for every service that mounts a volume, with its pod."""
     names = {name, *slot_patterns(name)}
     services = (service for each in names for service in reader.find(Service, volume=each, standalone=False))
     excluded = set[str]().union(*(excluded_by(service.id) for service in services))
@@ -128,7 +135,7 @@ def _allowed_nodes(reader: StoreReader, name: str, excluded_by: Callable[[str], 
 
 
 def _excluded_nodes(reader: StoreReader, service_id: str) -> set[str]:
-    """Returns the IDs of the nodes that a service or its pod may not run on."""
+    """Returns the IDs of the nodes that placement rules exclude for a service or for any member of its pod."""
     pod = pod_services(reader, reader.get(Service, service_id) or Service())
     members = (each for each in pod if not each.pending_delete)
     rules = [Requirements.from_task(task_states.new_task(each, 1, task_id="", now_ms=0)) for each in members]

@@ -25,12 +25,15 @@ from orch_rpc.errors import FailedPrecondition
 from orch_support.text import first_few
 
 ROUTE_PORTS: Final = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
-#: A node chooses the text that describes a process.
+#: The maximum length of a process description in messages. The text comes from a node, which is not trusted.
 _PROCESS_LENGTH: Final = 64
 
 
 class PortCheck:
-    """Checks any number of services against the published ports of the cluster, which it indexes once."""
+    """Checks the ports that a request's services publish for conflicts with orch's own and other services' ports.
+
+    One instance serves the whole request, so that the cluster's ports are indexed only once.
+    """
 
     def __init__(
         self, reader: StoreReader, stack_name: str = "", specs: Sequence[ServiceSpec] = (), pruned: Collection[str] = ()
@@ -42,7 +45,10 @@ class PortCheck:
 
     @cached_property
     def _taken(self) -> ClusterPorts:
-        """The ports that are not free for the request's services, which all belong to one stack or to none."""
+        """The published ports that the request's services cannot have, because other services use them.
+
+        The request's services all belong to the same stack, or to none.
+        """
         specs = [spec for spec in self._specs if not spec.task.HasField("standalone")]
         names = {spec.annotations.name for spec in specs}
         stack = next(iter(self._reader.find(Stack, name=self._stack_name)), Stack())
@@ -51,7 +57,10 @@ class PortCheck:
 
     @cached_property
     def _reserved(self) -> dict[tuple[int, int], str]:
-        """What orch itself uses each protocol and port for. Any node may become a manager later."""
+        """The ports that orch itself uses, as a map from (protocol, port) to a description of the use.
+
+        The managers' ports are reserved on all nodes, because any node may be promoted later.
+        """
         cluster = cluster_of(self._reader)
         managers = [node for node in self._reader.find(Node, manages=True) if node.manager.address]
         tcp = {
@@ -68,12 +77,13 @@ class PortCheck:
         return {(protocol, port): use for protocol, uses in by_protocol for port, use in uses.items()}
 
     def check(self, spec: ServiceSpec, current: Service | None, what: str) -> None:
-        """Rejects new ports that orch reserves or that another service publishes.
+        """Rejects a service's new ports if orch reserves them or another service publishes them.
 
-        A standalone container takes its ports when it starts. If it runs, its restart policy may start it at any time.
+        A stopped standalone container occupies no ports, so its conflicts are checked when it starts. A running
+        container keeps its ports, because its restart policy may start it again at any time.
 
         Raises:
-            FailedPrecondition: a port is taken. The message names its owner.
+            FailedPrecondition: a port is taken. The message names the port's owner.
         """
         starts = is_starting(spec, current)
         is_stopped = is_stopped_container(self._reader, current) if current else spec.task.HasField("standalone")
@@ -118,12 +128,12 @@ def new_ports(spec: ServiceSpec, current: Service | None) -> list[PortConfig]:
 
 
 def is_route_port(port: PortConfig) -> bool:
-    """Returns whether the proxy needs a published port while routes exist."""
+    """Returns whether a published port is TCP 80 or 443, which the proxy needs while any routes exist."""
     return port.published_port in ROUTE_PORTS and port.protocol in (0, PORT_PROTOCOL_TCP)
 
 
 def has_routes(reader: StoreReader) -> bool:
-    """Returns whether the proxy runs, or may not have stopped yet."""
+    """Returns whether any service claims a route, in which case the proxy is running or may not have stopped yet."""
     return any(claimed_routes(service) for service in reader.all(Service))
 
 
@@ -132,10 +142,11 @@ def _key(port: PortConfig) -> tuple[HostPort, bool]:
 
 
 def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
-    """Returns the service name and port of each port that `check_host_ports` should test.
+    """Returns (service name, port) for each newly published port that `check_host_ports` should test on the nodes.
 
-    As in Docker, a standalone container needs its ports only when it starts, and its node checks them then. The proxy
-    gives up its ports with the last route.
+    Standalone containers are skipped: as in Docker, they need their ports only when they start, and their node checks
+    the ports then. Ports 80 and 443 are skipped while routes exist, because the proxy releases them when the last route
+    is removed.
     """
     found = []
     for spec in specs:
@@ -150,7 +161,7 @@ def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tupl
 
 
 async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
-    """Checks that ports are free on all ready nodes. Nodes that do not respond are ignored.
+    """Asks all ready nodes whether other processes already use the given ports. Silent nodes are ignored.
 
     Args:
         calls: sends requests to nodes.
@@ -158,7 +169,7 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
         what: the first part of error messages.
 
     Returns:
-        Warnings about addresses that no node currently has, and ingress ports that some nodes cannot open.
+        Warnings about host addresses that no node currently has, and ingress ports that some nodes cannot open.
 
     Raises:
         FailedPrecondition: a process uses an ingress port on a manager, or any port on every node.
@@ -185,27 +196,32 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
 
 
 async def try_ports(calls: NodeCallClient, nodes: Sequence[Node], ports: Sequence[PortConfig]) -> list[NodeResponse]:
-    """Returns the answers of the nodes that have tried all ports."""
+    """Asks nodes to test whether ports are free, and returns the responses that have a result for every port."""
     responses = await calls.call_all(nodes, NodeCall(ports_try=PortsTryCall(ports=ports)))
     return [answer for answer in responses if len(answer.result.ports_try.probes) == len(ports)]
 
 
 def is_blocked(answers: Sequence[NodeResponse], number: int, *, needed_on: Iterable[Node]) -> bool:
-    """Returns whether processes have a port on all nodes that have answered, or on a manager that needs it.
+    """Returns whether a port must be refused because other processes on the nodes use it.
 
-    A worker speaks only for itself. Otherwise a compromised one could refuse every port for the whole cluster.
+    That is the case if the port is in use on every node that answered, or on a manager among `needed_on`. One worker's
+    answer is not enough, because a compromised worker could then block every port for the whole cluster. `number` is
+    the port's index in the list that was passed to `try_ports`.
     """
     probes = {answer.node_id: answer.result.ports_try.probes[number] for answer in answers}
     if probes and all(probe.used_by for probe in probes.values()):
         return True
-    # An address that no node has may arrive at any of them.
+    # If no node has the port's host address yet, any of the nodes may get that address later.
     concerned = {node_id: probe for node_id, probe in probes.items() if not probe.lacks_address} or probes
     managers = {node.id for node in needed_on if node.role == NODE_ROLE_MANAGER}
     return any(probe.used_by for node_id, probe in concerned.items() if node_id in managers)
 
 
 def describe_processes(answers: Sequence[NodeResponse], number: int) -> str:
-    """Describes the processes that have a port, if any."""
+    """Returns a short text that names the processes which use a port and their nodes, or "" if there are none.
+
+    `number` is the port's index in the list that was passed to `try_ports`.
+    """
     processes = [
         f"{probe.used_by[:_PROCESS_LENGTH]} on node {answer.node_hostname}"
         for answer in answers

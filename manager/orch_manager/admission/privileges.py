@@ -1,4 +1,7 @@
-"""Checks the privileges of services against `orchd --deny`, and reports those that the administrators' services get."""
+"""Checks the privileges of services against what nodes forbid with `orchd --deny`.
+
+This module also reports and audits the privileges that the administrators' services are granted.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,17 @@ from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import PolicyRefusal
 
-#: A spec with the service that it replaces, if any.
+#: A service's new spec and the stored service that it replaces, or None for a new service.
 _Change = tuple[ServiceSpec, Service | None]
 
 
 def check_not_denied(
     reader: StoreReader, specs: Iterable[ServiceSpec], new_networks: Mapping[str, NetworkSpec], what: str
 ) -> None:
-    """Rejects services that every node would refuse, because their tasks would stay pending forever.
+    """Rejects services that need a privilege which every node denies, because their tasks would stay pending forever.
 
     Raises:
-        PolicyRefusal: it names the privileges.
+        PolicyRefusal: no node would run a service. The message names the denied privileges.
     """
     for spec in specs:
         needs = network_needs(reader, spec.task, new_networks)
@@ -36,14 +39,17 @@ def check_not_denied(
         if not required:
             continue
         denied = sorted({first_denied(node.description.denied_privileges, required) for node in reader.all(Node)})
-        if denied and all(denied):  # a node that denies none of them adds an empty string
+        if denied and all(denied):  # A node that allows all these privileges contributes an empty string.
             current_call().privileges = tuple(denied)
             why = f"{mention(spec)} asks for {', '.join(denied)}, and no node allows that"
             raise PolicyRefusal(what, why, HOW_TO_LIFT)
 
 
 def socket_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> Iterator[str]:
-    """Warns about the sockets of the administrators' services that cannot do what they ask for."""
+    """Yields a warning for each administrator's service whose Docker socket will have less access than it asks for.
+
+    This happens if the socket names a team that does not exist, or has the role `deploy` without a team.
+    """
     for spec in specs:
         access = socket_access(spec.task.container)
         if access is None:
@@ -63,7 +69,11 @@ def socket_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> Iterat
 def describe_grants(
     reader: StoreReader, changes: Iterable[_Change], new_networks: Mapping[str, NetworkSpec] | None = None
 ) -> Iterator[Grant]:
-    """Yields the privileges of the administrators' specs, compared with those of the stored services."""
+    """Yields a `Grant` for each notable privilege that the administrators' service specs need.
+
+    Each grant says whether the stored service lacked the privilege, and whether it is equivalent to root access. A
+    grant that is both needs the user's confirmation.
+    """
     for spec, current in changes:
         stored = _required(reader, current.spec, {}) if current else []
         for privilege in _required(reader, spec, new_networks or {}):
@@ -79,7 +89,7 @@ def describe_grants(
 
 
 def audit_grants(grants: Iterable[Grant]) -> None:
-    """Adds the new ones among the grants of a stored write to the current call's audit record."""
+    """Records the newly granted privileges in the current call's audit record, once the write has been stored."""
     current_call().privileges = tuple(f"{grant.privilege} for {grant.service}" for grant in grants if grant.is_new)
 
 

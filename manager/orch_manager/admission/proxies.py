@@ -1,4 +1,4 @@
-"""Admits a change of the trusted proxies."""
+"""Validates a change to the networks whose tasks the ingress proxy trusts to report a client's address."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from orch_rpc.errors import InvalidArgument
 
 
 def admit_proxies(reader: StoreReader, config: IngressConfig, what: str) -> None:
-    """Binds the newly named networks in `config` to their IDs, and refuses those that cannot be trusted."""
+    """Fills in the ID of each newly trusted network in `config`, after checking that the network can be trusted.
+
+    Raises:
+        InvalidArgument: a network does not exist, belongs to a team, or is of an unsuitable kind.
+    """
     before = cluster_of(reader).spec.ingress
     new = [each for each in config.trusted_networks if each not in before.trusted_networks]
     for entry in new:

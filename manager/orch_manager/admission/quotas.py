@@ -52,10 +52,11 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str)
 
 
 def check_new_quota(reader: StoreReader, team: Team, what: str) -> None:
-    """Checks a quota that is about to apply to a team's services.
+    """Checks that a team's existing services fit into the team's new quota.
 
     Raises:
-        FailedPrecondition: they exceed it. Their tasks could not restart under it.
+        FailedPrecondition: the services exceed the quota or lack a memory limit, so their tasks could not restart under
+            it.
     """
     services = reader.find(Service, team=team.name)
     if reason := _missing_limits(team, services):
@@ -72,7 +73,10 @@ def _missing_limits(team: Team, services: Iterable[Service]) -> str:
 
 
 def requested_usage(reader: StoreReader, services: Collection[Service]) -> Usage:
-    """Returns what services count towards a quota."""
+    """Returns the number of tasks and the memory that these services count towards their team's quota.
+
+    A service counts with the most tasks that it may have, and a global service with one task for each eligible node.
+    """
     total = Usage()
     count_nodes = cache(lambda constraints: sum(not first_violated(constraints, node) for node in reader.all(Node)))
     specs = {service.spec.annotations.name: service.spec for service in services}
@@ -81,7 +85,7 @@ def requested_usage(reader: StoreReader, services: Collection[Service]) -> Usage
             continue
         targets = target_chain(service.spec, specs)
         main = specs.get(targets[-1], service.spec) if targets else service.spec
-        tasks = most_tasks(main)  # a sidecar grows with its pod
+        tasks = most_tasks(main)  # A sidecar scales with its pod's main service.
         if is_global(service):
             tasks = count_nodes(constraints_of(service.spec.task))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))

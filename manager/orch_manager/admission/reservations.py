@@ -1,4 +1,4 @@
-"""Refuses services that reserve more than any node has."""
+"""Rejects services that reserve more memory or CPU than any single node has."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from orch_rpc.errors import FailedPrecondition
 
 
 class ReservationCheck:
-    """Checks any number of services against the largest nodes, which it finds once."""
+    """Checks services' memory and CPU reservations against the capacity of the largest nodes.
+
+    One instance serves a whole request, so that the largest nodes are looked up only once.
+    """
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -36,7 +39,8 @@ class ReservationCheck:
         if previous is not None and previous.task.resources.reservations == reserved:
             return
         for label, needed in (("memory", reserved.memory_bytes), ("CPU", reserved.nano_cpus)):
-            if needed and 0 < self._largest[label] < needed:  # a new cluster's node has not reported its resources yet
+            # The capacity is 0 in a new cluster whose node has not reported its resources yet.
+            if needed and 0 < self._largest[label] < needed:
                 raise FailedPrecondition(
                     what,
                     f"{mention(spec)} reserves {_format_amount(label, needed)} of {label}, and the "

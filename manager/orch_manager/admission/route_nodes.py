@@ -1,4 +1,4 @@
-"""Checks that nodes can serve routes: they have HAProxy, and nothing else has ports 80 and 443."""
+"""Checks that the ingress nodes can serve routes: they have HAProxy, and nothing else uses ports 80 and 443."""
 
 from __future__ import annotations
 
@@ -43,10 +43,13 @@ def _with_kept_routes_and_ports(service: Service) -> ServiceSpec:
 def check_route_nodes(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], pruned: Collection[str], what: str
 ) -> list[str]:
-    """Checks a request that adds a route or publishes one of the proxy's ports. Returns warnings.
+    """Checks that routes can still be served after a request that adds a route or publishes port 80 or 443.
+
+    Returns:
+        Warnings about individual ingress nodes that cannot serve routes.
 
     Raises:
-        FailedPrecondition: routes and a service would need the same port, or no node can serve routes.
+        FailedPrecondition: the proxy and a service would need the same port, or no node can serve routes.
     """
     had = {route_name(route) for _, item in writes if item for route in item.spec.endpoint.routes}
     names = (route_name(route) for spec, _ in writes for route in spec.endpoint.routes)
@@ -67,7 +70,8 @@ def check_route_nodes(
     if not any(spec.endpoint.routes for spec in after):
         return []
     nodes = ingress_nodes(reader)
-    # A new route can conflict with any service. Without one, only the request's own ports are new.
+    # A new route can conflict with the ports of any service. Otherwise only the request's own ports can cause a new
+    # conflict.
     suspects = after if new_route else specs.values()
     for spec in suspects:
         name = spec.annotations.name
@@ -111,9 +115,10 @@ def _node_warnings(nodes: Sequence[Node], route: str, what: str) -> list[str]:
 async def check_proxy_ports(
     reader: StoreReader, calls: NodeCallClient, specs: Iterable[ServiceSpec], what: str
 ) -> None:
-    """Refuses the first routes if a process uses port 80 or 443 on all ingress nodes or a manager among them.
+    """Rejects the cluster's first routes if another process already uses port 80 or 443 on the ingress nodes.
 
-    A worker also reports such a process in its description, so `check_route_nodes` warns about it.
+    The request fails if the port is in use on all ingress nodes, or on one that is a manager. A single worker also
+    reports such a process in its node description, so `check_route_nodes` warns about that case.
     """
     first = next((route_name(route) for spec in specs for route in spec.endpoint.routes), "")
     if not first or has_routes(reader):

@@ -1,4 +1,7 @@
-"""Admits routes. Only what a request adds is checked, so that what runs can be deployed again."""
+"""Admission checks for routes: conflicts between owners, certificates, redirect loops and the limits of teams.
+
+Only what a request adds is checked, so that a running stack can always be redeployed.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +33,10 @@ from orch_rpc.errors import Denial, FailedPrecondition, InvalidArgument, Permiss
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """What admission needs to know about a request besides its services."""
+    """The facts about a request that admission needs in addition to the services that the request writes."""
 
     now_ms: int
-    #: Who owns the services.
+    #: The team that owns the services, or "" for the administrators.
     team: str
     is_rollback: bool = False
     #: For a deploy: the stack's name, the secrets that it creates by ID, and the names of the services that it prunes.
@@ -43,24 +46,26 @@ class RequestContext:
 
 
 class _Load(NamedTuple):
-    """What one service asks of the proxy."""
+    """The load that one service puts on the ingress proxy, which counts towards its team's limits."""
 
-    #: Each is a host and a path.
+    #: The service's routes, as (host, path) pairs.
     routes: set[tuple[str, str]]
     tasks: int
-    #: The hosts that have access rules, or will get them, with the most ranges that the rules allow.
+    #: The hosts that have or will get access rules, each with the largest number of `allow_ips` ranges in its rules.
     protected: dict[str, int]
 
 
 def admit_routes(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], what: str, request: RequestContext
 ) -> list[str]:
-    """Checks the routes of each spec, given with the service that it replaces. Returns warnings.
+    """Checks the routes in a request's service specs, and returns warnings for the user.
+
+    `writes` pairs each new spec with the stored service that it replaces, or with None for a new service.
 
     Raises:
-        OrchError: a route is refused.
+        OrchError: a route is refused, for example because its host belongs to another stack.
     """
-    if request.team:  # first, because it limits the work below
+    if request.team:  # This check comes first, because it limits the work below.
         _check_totals(reader, writes, request, what)
     old = [
         Claim(route_owner(reader, item), spec.annotations.name, route)
@@ -77,7 +82,8 @@ def admit_routes(
     if old != new or (new and request.pruned):
         replaced = {*request.pruned, *(spec.annotations.name for spec, _ in writes)}
         before, after = Claims(reader), Claims(reader, replaced)
-        problem_of = cache(partial(_certificate_problem, reader, request))  # every path of a host may name it
+        # Cached, because every route of a host may name the same certificate.
+        problem_of = cache(partial(_certificate_problem, reader, request))
         for claim in new:
             if rival := after.rival(claim):
                 raise FailedPrecondition(what, *_conflict(claim, rival, request), route=route_name(claim.route))
@@ -85,7 +91,7 @@ def admit_routes(
                 warnings += _check_certificate(problem_of, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
             after.add(claim)
-        if not request.is_rollback:  # a removed zone must not prevent it
+        if not request.is_rollback:  # The removal of a DNS zone must not prevent a rollback.
             _check_wildcards(reader, new, before, after, what)
         _check_redirects(after, {claim.route.host for claim in (*old, *new)}, what)
         if request.is_rollback:
@@ -95,7 +101,7 @@ def admit_routes(
 
 
 def owner_after(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> Owner:
-    """Returns the owner of a service's routes once a request is stored."""
+    """Returns who will own a service's routes after a request: the service's stack, or else the service itself."""
     if current is not None and current.stack_id:
         return route_owner(reader, current)
     stack = request.stack or spec.annotations.labels.get(NAMESPACE_LABEL)
@@ -103,7 +109,10 @@ def owner_after(reader: StoreReader, spec: ServiceSpec, current: Service | None,
 
 
 def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str, str]:
-    """Returns the reason and the advice. Another owner and its hosts are named only if the caller may see it."""
+    """Returns the reason and the advice for the error about a route that conflicts with an existing route.
+
+    The existing route's owner and host are named only if the caller may see that owner.
+    """
     subject = f"cannot route {route_name(claim.route)} to service {claim.service}"
     if rival.owner == claim.owner:
         remove = f"remove {rival.service} with --prune" if request.stack else "remove one of them"
@@ -120,7 +129,11 @@ def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str,
 def _check_totals(
     reader: StoreReader, writes: Sequence[tuple[ServiceSpec, Service | None]], request: RequestContext, what: str
 ) -> None:
-    """Leaves room for other stacks in the CA's rate limits and in the proxy. Only increases are checked."""
+    """Enforces a team's limits on hosts, routes, proxy servers and `allow_ips` ranges.
+
+    The limits leave room for other stacks in the ACME CA's rate limits and in the proxy. Only an increase is rejected,
+    so a team that is above a limit may keep what it has.
+    """
     written = {spec.annotations.name: _load(reader, spec, current, request) for spec, current in writes}
     if not any(load.routes for load in written.values()):
         return
@@ -145,7 +158,10 @@ def _check_totals(
 
 
 def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple[str, str, str, str]:
-    """Returns for each of the `_totals` the name of the last route that adds to it, or an empty string."""
+    """Returns the route to blame in an error for each of the four `_totals`.
+
+    That is the name of the last of `routes` that increases the total, or an empty string if none does.
+    """
     known = {each for load in stored for each in load.routes}
     hosts = {host for host, _ in known}
     ranges = _largest(item for load in stored for item in load.protected.items())
@@ -161,16 +177,17 @@ def _last_additions(stored: Collection[_Load], routes: Iterable[Route]) -> tuple
 
 
 def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
-    """Returns the numbers of hosts, of routes, of servers and of allowed ranges in the proxy.
+    """Returns how many hosts, routes, proxy servers (routes times tasks) and `allow_ips` ranges services need.
 
-    A wildcard's routes count again for each protected host below it, which they serve once it loses its own.
+    A wildcard's routes count again for each protected host that matches the wildcard, because copies of them will serve
+    that host if it loses its own routes.
     """
     ranges = _largest(item for load in loads for item in load.protected.items())
     wildcards = {host: wildcard_of(host) for host in ranges if not is_wildcard(host)}
     below = Counter(wildcards.values())
 
     def count_with_copies(routes: set[tuple[str, str]]) -> int:
-        # No limit has applied yet, so a list of the copies could have billions of entries.
+        # The copies are counted rather than listed: no limit has been applied yet, so there could be billions.
         return sum(1 + below[host] for host, path in routes if (wildcards.get(host), path) not in routes)
 
     routes = {route for load in loads for route in load.routes}
@@ -181,19 +198,24 @@ def _totals(loads: Collection[_Load]) -> tuple[int, int, int, int]:
 
 
 def _largest(counts: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Returns the largest count of each host."""
+    """Returns the largest count for each host, given (host, count) pairs."""
     return dict(sorted(counts))
 
 
 def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, request: RequestContext) -> _Load:
-    """Returns a service's hosts and paths, with those that it keeps or a rollback could restore, and its tasks."""
+    """Returns the routes, task count and protected hosts that a service counts towards its team's proxy limits.
+
+    Besides the routes in the new spec, this includes old routes that the service keeps during the rollout or that a
+    rollback could restore.
+    """
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
         specs += [current.spec] if current.rollout_phase == SUCCEEDED else [current.spec, current.previous.spec]
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     routes = [route for each in specs for route in each.endpoint.routes]
     if current is not None:
-        # In a deploy, another service may restart this one, renew its pod or take over its routes.
+        # In a deploy, even an unchanged service may keep its old routes for a while: another service may restart it,
+        # replace its pod or take over its routes.
         may_keep = request.stack or needs_new_tasks(current.spec, spec)
         routes += claimed_routes(current) if may_keep else routes_among(current.routes_and_ports)
     host_rules = [(route.host, route.access_rules) for route in routes if route.HasField("access_rules")]
@@ -206,7 +228,14 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
 def _check_certificate(
     problem_of: Callable[[str, str], str], claim: Claim, before: Claims, what: str, request: RequestContext
 ) -> Iterator[str]:
-    """Checks a certificate that is new for its host. A rollback keeps the present one."""
+    """Validates the user's own certificate in a route if it is new for the host, and yields warnings.
+
+    In a rollback, a host that already has such a certificate keeps it: the route is modified to name the present
+    certificate.
+
+    Raises:
+        InvalidArgument: the secret does not contain a valid certificate and key for the host.
+    """
     route = claim.route
     present = before.certificates[route.host].route if route.host in before.certificates else Route()
     if present.certificate_id == route.certificate_id:
@@ -216,7 +245,7 @@ def _check_certificate(
         yield f"{route.host} keeps its present certificate"
         return
     if current_call().caller.user_role is UserRole.READ:
-        return  # a reader's plan must not depend on the content of secrets
+        return  # A read-only user's dry run must not reveal anything about a secret's content.
     if problem := problem_of(route.certificate_id, route.host):
         advice = f"give it a valid chain for {route.host} and its key, for example: cat fullchain.pem privkey.pem"
         raise InvalidArgument(
@@ -258,15 +287,20 @@ def _check_same_certificate(claim: Claim, claims: Claims, what: str) -> None:
 
 
 def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> None:
-    """Refuses loops. Trying each redirect's own path is enough: a loop's longest path matches all its routes."""
+    """Rejects redirect loops and overlong redirect chains that involve the `changed` hosts.
+
+    It is enough to follow each redirect with its own path, because the longest path in a loop matches all of the loop's
+    routes.
+    """
     for first in (claim.route for claim in claims if claim.route.redirect):
         chain = _redirect_chain(claims, first)
         if len(chain) <= defaults.ROUTE_REDIRECTS:
             continue
         is_loop = chain[-1] in chain[:-1]
         if not is_loop and first.host not in changed:
-            continue  # anybody can point a long chain at a host
-        for route in sorted(chain, key=lambda each: each.host not in changed):  # the request's own come first
+            continue  # Anybody can point a long chain at a host, which must not block the host's owner.
+        # The error should name one of the request's own routes, so those are tried first.
+        for route in sorted(chain, key=lambda each: each.host not in changed):
             if route.host in changed or route.redirect in changed:
                 reason = f"the redirect from {route_name(route)} to {route.redirect} leads into a loop"
                 raise InvalidArgument(
@@ -275,7 +309,7 @@ def _check_redirects(claims: Claims, changed: Collection[str], what: str) -> Non
 
 
 def _redirect_chain(claims: Claims, first: Route) -> list[Route]:
-    """Returns the redirects that a request passes, up to one more than the limit."""
+    """Returns the chain of redirect routes that an HTTP request follows from `first`, up to one more than the limit."""
     chain = [first]
     while len(chain) <= defaults.ROUTE_REDIRECTS:
         route = claims.match(chain[-1].redirect, first.path)

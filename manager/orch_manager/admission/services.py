@@ -1,4 +1,4 @@
-"""Admits services. Every write of a service comes here: from a stack, a create, an update, a scale or a rollback.
+"""Runs the admission checks for every write of a service: a deploy, create, update, scale or rollback.
 
 A request passes these steps in order (docs/internals/manager.md):
 
@@ -56,8 +56,8 @@ from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
-#: Takes `Network`, `Secret` or `Config`, the ID in a reference (which may be empty) and its name. Returns the ID and
-#: name of the object that the service may use, or raises `OrchError`.
+#: A function that resolves a reference in a spec. It takes the kind (`Network`, `Secret` or `Config`), the ID (which
+#: may be empty) and the name. It returns the ID and name of the object that the service may use, or raises `OrchError`.
 FindReference = Callable[[Any, str, str], tuple[str, str]]
 
 
@@ -69,9 +69,9 @@ class ServiceWrite:
     spec: ServiceSpec
     #: The stored service, or None if it is new.
     current: Service | None = None
-    #: The caller wrote the whole spec, instead of editing the stored one.
+    #: Whether the caller wrote the whole spec, as in a stack file, instead of editing the stored spec.
     from_file: bool = False
-    #: The request is to scale it, so the count in the spec also applies to an autoscaled service.
+    #: Whether this is a scale request, whose replica count applies even to an autoscaled service.
     is_scale: bool = False
 
     @property
@@ -81,7 +81,7 @@ class ServiceWrite:
 
     @property
     def only_scales(self) -> bool:
-        """Whether the number of tasks changes and their template does not."""
+        """Whether the write changes the service's number of tasks but leaves its task template unchanged."""
         old = self.current.spec if self.current else None
         return old is not None and old.mode != self.spec.mode and old.task == self.spec.task
 
@@ -132,7 +132,11 @@ def completed_spec(
 
 
 def respelled(spec: ServiceSpec, current: Service | None) -> ServiceSpec:
-    """Returns a pinned spec in the spelling of the stored one, so that either client can redeploy a stack unchanged."""
+    """Returns a stack service's new spec, with the parts that are equivalent to the stored spec in their stored form.
+
+    `orch deploy` and `docker stack deploy` express the same file differently, and this lets either client redeploy a
+    stack without restarting anything. The spec's image must already be pinned to a digest.
+    """
     if current is None or not current.stack_id:
         return spec
     return with_current_spelling(spec, current.spec)
@@ -163,7 +167,7 @@ def admit_services(
     reservations = ReservationCheck(reader)
     ports = PortCheck(reader, _stack_name(reader, writes, request), specs, request.pruned)
     models = [model_of(reader, write.spec, write.current) for write in writes]
-    # This comes first, because later errors describe the objects that the specs name.
+    # Permissions are checked first, because later errors reveal details of the objects that the specs name.
     owner_warnings = _admit_for_owner(reader, specs, request.team, networks, what)
     count_warnings = _keep_autoscaled_counts(writes, request)
     pod_warnings = admit_pods(reader, changes, what, request.pruned)
@@ -187,7 +191,7 @@ def admit_services(
                 raise InvalidArgument(what, problem)
     _check_networks(reader, writes, networks, request.pruned, what)
     _check_dependencies(reader, writes, what)
-    # A service must be able to shrink after the nodes have denied its privileges.
+    # Scaling is exempt, because a service must be able to shrink after the nodes have denied its privileges.
     check_not_denied(reader, (write.spec for write in writes if not write.only_scales), networks, what)
     route_warnings = admit_routes(reader, changes, what, request)
     return [
@@ -203,7 +207,10 @@ def admit_services(
 
 
 def _check_restored_constraints(reader: StoreReader, current: Service, restored: ServiceSpec, what: str) -> None:
-    """Refuses to stop a service for a revision that no node may run. A rollback has nothing to fall back on."""
+    """Rejects a rollback to a revision whose placement constraints no node meets, if it would stop the service.
+
+    Unlike an update, a failed rollback has no revision to fall back on.
+    """
     constraints = constraints_of(restored.task)
     if constraints == constraints_of(current.spec.task):
         return
@@ -217,7 +224,10 @@ def _check_restored_constraints(reader: StoreReader, current: Service, restored:
 
 
 def _keep_autoscaled_counts(writes: Sequence[ServiceWrite], request: RequestContext) -> list[str]:
-    """Edits the specs. Returns warnings, except for a count that only came along with a file or an earlier release."""
+    """Gives the spec of each autoscaled service its current replica count, unless the request is to scale it.
+
+    Returns a warning for each count that was overridden, unless that count merely came with a stack file or a rollback.
+    """
     warnings = []
     for write in writes:
         if write.is_scale:
@@ -240,7 +250,7 @@ def _preference_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
 
 
 def _stack_name(reader: StoreReader, writes: Sequence[ServiceWrite], request: RequestContext) -> str:
-    """Returns the stack of all the services, or an empty string."""
+    """Returns the name of the stack to which all of a request's services belong, or "" if there is no such stack."""
     owners = {owner_after(reader, write.spec, write.current, request) for write in writes}
     if len(owners) != 1:
         return ""
@@ -251,7 +261,11 @@ def _stack_name(reader: StoreReader, writes: Sequence[ServiceWrite], request: Re
 def _admit_for_owner(
     reader: StoreReader, specs: Sequence[ServiceSpec], team: str, new_networks: Mapping[str, NetworkSpec], what: str
 ) -> list[str]:
-    """Applies the rules that depend on who owns the services, and returns warnings."""
+    """Applies the admission rules that depend on the services' team, and returns warnings.
+
+    This checks the team's permissions and ports, copies the team's placement constraints into the specs, and rejects
+    pods whose members have different owners.
+    """
     TeamPermissions(reader, team, new_networks, {spec.annotations.name for spec in specs}).check(specs, what)
     check_team_ports(reader, team, specs, what)
     for spec in specs:
@@ -263,7 +277,11 @@ def _admit_for_owner(
 
 
 def _release_warnings(writes: Sequence[ServiceWrite], models: Sequence[Service | None]) -> Iterator[str]:
-    """Warns of a one-off command with an unproven revision, and of rollouts that let two tasks share their files."""
+    """Yields warnings about two risky uses of a revision.
+
+    One is a one-off container that is modelled on a service whose latest revision has not succeeded yet. The other is a
+    start-first rollout, in which the old and the new task would write to the same volume.
+    """
     for write, model in zip(writes, models, strict=True):
         if write.current is None and model is not None and has_fallback(model):
             yield f"this uses the latest revision of {model.spec.annotations.name}, whose release has not succeeded yet"
@@ -287,7 +305,10 @@ def _stop_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
 
 
 def _idleness_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
-    """Warns of connections that cannot wake a service."""
+    """Yields a warning for each service with `idle_after` that also has published ports or dependent services.
+
+    Only requests to its routes keep such a service awake or wake it, and these other connections do not.
+    """
     dependents = {dependency.service: write.name for write in writes for dependency in write.spec.depends_on}
     for write in writes:
         if write.spec.idle_after_ms and (write.spec.endpoint.ports or write.name in dependents):
@@ -296,7 +317,10 @@ def _idleness_warnings(writes: Sequence[ServiceWrite]) -> Iterator[str]:
 
 
 def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:
-    """Refuses what cannot change. As in Swarm, this includes the mode, because slots differ in each mode."""
+    """Rejects an update that renames a service, changes its mode, or targets a service that is being removed.
+
+    Only standalone containers can be renamed. As in Swarm, the mode is fixed because each mode has different slots.
+    """
     name = current.spec.annotations.name
     if current.pending_delete:
         raise FailedPrecondition(
@@ -323,7 +347,7 @@ def _check_networks(
     pruned: Collection[str],
     what: str,
 ) -> None:
-    """Refuses attachments that cannot work, and static addresses that are taken or requested twice."""
+    """Rejects invalid network attachments, and static IP addresses that are taken or are requested twice."""
     owners: dict[tuple[str, str], str] = {}
     taken = TakenAddresses(reader, pruned)
     for write in writes:
@@ -343,14 +367,17 @@ def _check_networks(
 
 
 def _takes_addresses(reader: StoreReader, write: ServiceWrite) -> bool:
-    """Returns whether a container starts, or changes its networks while it runs."""
+    """Returns whether a write makes a standalone container claim its IP addresses.
+
+    That happens when the container starts, or when its networks change while it runs.
+    """
     current = write.current or Service()
     is_connecting = is_standalone(current) and current.spec.task.networks != write.spec.task.networks
     return is_starting(write.spec, current) or (is_connecting and not is_stopped_container(reader, current))
 
 
 def _check_dependencies(reader: StoreReader, writes: Sequence[ServiceWrite], what: str) -> None:
-    """Refuses a new dependency on a service that does not exist."""
+    """Rejects a new `depends_on` entry that names a service which neither exists nor is created by the request."""
     written = {write.name for write in writes}
     for write in writes:
         before = {item.service for item in (write.current or Service()).spec.depends_on}

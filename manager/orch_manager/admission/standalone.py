@@ -1,4 +1,4 @@
-"""The rules that apply to standalone containers in addition to those for services."""
+"""The admission checks that standalone containers must pass in addition to those for all services."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenie
 
 
 def model_of(reader: StoreReader, spec: ServiceSpec, current: Service | None) -> Service | None:
-    """Returns the service whose networks, pins and passwords a spec may keep.
+    """Returns the service from which a spec may inherit networks, pinned images and volume passwords.
 
-    That is its stored version. For a new container, it is the service that the container is like, if any.
+    For an update, that is the stored service itself. For a new container, it is the service named in `orch run --like`,
+    whose full ID is written into the spec. Otherwise the result is None.
 
     Raises:
-        NotFound: there is no such service among the caller's.
+        NotFound: the `--like` service does not exist, or the caller may not see it.
     """
     if current is not None or not spec.task.standalone.like_service_id:
         return current
@@ -35,13 +36,14 @@ def model_of(reader: StoreReader, spec: ServiceSpec, current: Service | None) ->
 
 
 def check_standalone(reader: StoreReader, spec: ServiceSpec, model: Service | None, what: str) -> None:
-    """Checks the spec of a standalone container, whose networks must be given by ID. Other specs pass.
+    """Checks the state, restart policy and networks of a standalone container. Other specs always pass.
 
-    It may have the networks of its `model_of`, even if they are not attachable.
+    The networks must already be resolved to IDs. The container may join the networks of `model` (see `model_of`) even
+    if they are not attachable.
 
     Raises:
-        InvalidArgument: its settings contradict each other.
-        PermissionDenied: one of its overlay networks is not attachable.
+        InvalidArgument: the container's settings contradict each other.
+        PermissionDenied: one of its other overlay networks is not attachable.
     """
     if not spec.task.HasField("standalone"):
         return
@@ -62,7 +64,10 @@ def check_standalone(reader: StoreReader, spec: ServiceSpec, model: Service | No
 
 
 def check_chosen_node(reader: StoreReader, spec: ServiceSpec, team: str, what: str) -> None:
-    """Refuses a new container that is bound to a node which its team may not use. Docker's clients bind every one."""
+    """Rejects a new container that is pinned to a node which its team's constraints exclude.
+
+    Every container that a Docker client creates is pinned to a node.
+    """
     constraints = tuple(spec.task.placement.team_constraints)
     if not constraints:
         return
@@ -74,14 +79,17 @@ def check_chosen_node(reader: StoreReader, spec: ServiceSpec, team: str, what: s
 
 
 def is_starting(spec: ServiceSpec, current: Service | None) -> bool:
-    """Returns whether a write starts a container. It takes its ports and fixed addresses then."""
+    """Returns whether a write starts or restarts a standalone container.
+
+    That is the moment at which the container claims its published ports and static IP addresses.
+    """
     old = (current or Service()).spec
     is_new_run = old.standalone_state != task_states.RUNNING or old.task.force_update != spec.task.force_update
     return spec.standalone_state == task_states.RUNNING and is_new_run
 
 
 def check_ports_on_node(reader: StoreReader, container: Service, what: str) -> None:
-    """Refuses to start a container while a task on its node has one of its ports."""
+    """Rejects the start of a standalone container if another task on its node uses one of its host ports."""
     own = task_states.newest(reader.find(Task, service_id=container.id))
     ports = host_ports(container.endpoint.ports)
     if own is None or not own.node_id or not ports:

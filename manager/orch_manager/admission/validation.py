@@ -59,7 +59,7 @@ from orch_proto.types_pb2 import (
 )
 
 _Value = TypeVar("_Value")
-#: Problems as sentences without a full stop.
+#: An iterator of validation problems, each a sentence without a full stop.
 Problems = Iterator[str]
 #: Callers stop after this many problems. A hostile spec can have millions, and finding them would stall the leader.
 MAX_PROBLEMS: Final = 50
@@ -115,7 +115,10 @@ def _duplicates(values: Iterable[_Value]) -> list[_Value]:
 
 
 def service(spec: ServiceSpec, stack_name: str = "") -> Problems:
-    """Yields the problems with a service. Without `stack_name`, its label names its stack."""
+    """Yields the problems with a service spec.
+
+    If `stack_name` is empty, the service's stack is taken from its namespace label.
+    """
     name = spec.annotations.name
     if spec.task.HasField("standalone"):
         if not _CONTAINER_NAME.fullmatch(name) or len(name) > defaults.CONTAINER_NAME_LENGTH:
@@ -152,7 +155,10 @@ def service(spec: ServiceSpec, stack_name: str = "") -> Problems:
 
 
 def _placeholders(spec: ServiceSpec) -> Problems:
-    """Checks the expanded paths, but only once the size of the expansion is known to be limited."""
+    """Yields the problems with a service's template placeholders, and with the paths that they expand to.
+
+    The templates are expanded only once the size of the result is known to be within the limits.
+    """
     limit = defaults.SERVICE_PLACEHOLDER_LENGTH
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
@@ -161,13 +167,17 @@ def _placeholders(spec: ServiceSpec) -> Problems:
     else:
         task = sample_task(spec)
         for driver in (mount.volume.driver for mount in task.spec.container.mounts):
-            if "o" in driver.options:  # `restore_passwords` decides whether a hidden password can be kept
+            # `restore_passwords` decides later whether a redacted password can be restored, so it is ignored here.
+            if "o" in driver.options:
                 driver.options["o"] = driver.options["o"].replace(REDACTED, "")
         yield from path_problems(task, SAMPLE_NODE)
 
 
 def _task_totals(services: Iterable[ServiceSpec]) -> Problems:
-    """Limits the memory that tasks take on the managers, in a plan too. Each task has a copy of its service's spec."""
+    """Yields a problem if services would have too many tasks, or their tasks' specs would be too large in total.
+
+    Each task has a copy of its service's spec, so this limits the managers' memory use, also in a dry run.
+    """
     counts = [(item.mode.replicated_job.total_completions or most_tasks(item), item) for item in services]
     if (total := sum(count for count, _ in counts)) > defaults.STACK_TASKS:
         yield f"the services have {total} replicas in total and the limit is {defaults.STACK_TASKS}: split the stack"
@@ -360,7 +370,7 @@ def volume(spec: VolumeSpec) -> Problems:
 
 
 def _port_conflicts(services: Iterable[ServiceSpec]) -> Problems:
-    """Yields port conflicts within a stack. Services may share a port only if all use host mode."""
+    """Yields a problem for each port that two services of a stack publish, unless both use host mode."""
     seen = ClusterPorts()
     for spec in services:
         for port in spec.endpoint.ports:

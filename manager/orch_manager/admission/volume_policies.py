@@ -1,4 +1,8 @@
-"""Admits the policies of volumes. A volume with a backup or a standby has one current copy (decision 99)."""
+"""Admission checks for the policies of volumes, such as `backup`, `standby` and `failover`.
+
+The main rule is that a volume with a backup or a standby has exactly one current copy (decision 99). This module also
+turns the volume labels with which Docker's clients set policies into Volume objects.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
 def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: str) -> None:
-    """Checks the volumes whose policies change, and the services that mount a volume with a policy.
+    """Checks the volumes whose policies a request changes, and the services that mount a volume with a policy.
 
     Args:
         reader: the state before the volumes are written.
@@ -37,8 +41,8 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
         what: the first part of error messages.
 
     Raises:
-        FailedPrecondition: the cluster has no target, a volume's data would not be one local copy, or only some
-            volumes of a task or pod would have a standby.
+        FailedPrecondition: the cluster has no backup target, a volume's data would not be a single local copy, only
+            some volumes of a task or pod would have a standby, or automatic failover would not be safe.
     """
     after = PendingState(reader)
     mounting_services: list[Service] = []
@@ -60,7 +64,8 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
         if _is_lasting(service) and service.spec.task.container.mounts:
             _check_mounting_service(after, service, what)
             _check_group(after, service, what)
-        if _is_lasting(service):  # even without mounts, it may share the network of a task with a lease
+        # Even a service without mounts may share the network namespace of a task that needs fencing.
+        if _is_lasting(service):
             check_fence(after, service, what)
 
 
@@ -107,7 +112,10 @@ def _check_mounting_service(reader: StoreReader, service: Service, what: str) ->
 
 
 def _check_group(reader: StoreReader, service: Service, what: str) -> None:
-    """Checks that a failover would bring all the volumes that a task or its pod needs."""
+    """Checks that either all or none of the named volumes of a service and its pod have a standby.
+
+    Otherwise a failover would leave some of the pod's data behind.
+    """
     members = filter(_is_lasting, pod_services(reader, service))
     names = {record_name(source) for member in members for source in volume_sources(member.spec.task)}
     covered = sorted(name for name in names if policies_of(reader, name).standby_ms)
@@ -130,7 +138,10 @@ def _mounts(spec: ServiceSpec) -> Iterator[tuple[str, Mount]]:
 
 
 def policy_labels(spec: ServiceSpec) -> dict[str, dict[str, str]]:
-    """Returns the labels of policies by volume. ``docker stack deploy`` sends volumes only as parts of mounts."""
+    """Returns the policy labels on a service's volume mounts, as {volume name: {label: value}}.
+
+    ``docker stack deploy`` sends volumes only as parts of mounts, so these labels are how it sets a volume's policies.
+    """
     found: dict[str, dict[str, str]] = {}
     for name, mount in _mounts(spec):
         for label in POLICY_LABELS.keys() & mount.volume.labels.keys():
@@ -139,7 +150,7 @@ def policy_labels(spec: ServiceSpec) -> dict[str, dict[str, str]]:
 
 
 def drop_policy_labels(spec: ServiceSpec) -> None:
-    """Takes those labels off the mounts, where a new value would replace the tasks."""
+    """Removes the policy labels from a service's volume mounts, so that a policy change does not replace its tasks."""
     for _, mount in _mounts(spec):
         for label in POLICY_LABELS.keys() & mount.volume.labels.keys():
             del mount.volume.labels[label]
@@ -148,10 +159,12 @@ def drop_policy_labels(spec: ServiceSpec) -> None:
 def write_policy_labels(
     transaction: Transaction, labels: Mapping[str, Mapping[str, str]], ids: IdSource, what: str
 ) -> list[str]:
-    """Stores the policies that labels ask for, by volume, and returns warnings. The caller must own these volumes.
+    """Creates or updates Volume objects with the policies that mount labels ask for, and returns warnings.
+
+    `labels` has the form that `policy_labels` returns. The caller must own these volumes.
 
     Raises:
-        OrchError: a label is not valid, or `check_policies` refuses it.
+        OrchError: a label is invalid, or `check_policies` rejects a policy.
     """
     records = []
     for name, texts in labels.items():
@@ -174,7 +187,7 @@ def write_policy_labels(
     volumes = volumes_by_record(transaction, records)
     new = (record for record in records if transaction.get(Volume, record.id) is None)
     for name in {record.team: name_of(record) for record in new if not volumes[name_of(record)]}.values():
-        require_room(transaction, name, what)  # it counts all copies, so once for each team
+        require_room(transaction, name, what)  # This counts all of a team's copies, so one call per team is enough.
     for record in records:
         if transaction.get(Volume, record.id) is None:
             transaction.create(record)

@@ -27,7 +27,10 @@ _CATCH_UP_S: Final = 2.0
 
 
 class CertificateCheck:
-    """A cached check of a certificate's issuer and, for a user, its serial number. It is fast enough for every message.
+    """Checks that a caller's certificate has not been revoked.
+
+    The certificate must come from a trusted root CA, and a user's certificate must also be listed in the Cluster
+    object. The lookups are cached, so the check is fast enough to run on every message.
 
     Args:
         store: the cluster state.
@@ -42,12 +45,13 @@ class CertificateCheck:
         self._expiry_unix_ms: dict[tuple[str, str], int] = {}
 
     def refusal_reason(self, caller: Caller) -> str:
-        """Returns why the caller's certificate is not valid, or an empty string."""
+        """Returns why the caller's certificate is revoked or expired, or "" if it is valid or the caller has none."""
         if not caller.serial:
             return ""
         cluster = self._refresh()
         if caller.is_node and (cluster is None or cluster.root_ca.HasField("rotation")):
-            return ""  # A node that has missed the response to its renewal needs its old certificate to try again.
+            # During a root rotation, a node that missed the response to its renewal needs its old certificate to retry.
+            return ""
         if caller.issuer_key_id and caller.issuer_key_id not in self._issuers:
             return "its certificate was revoked by a root CA rotation"
         if caller.is_node:
@@ -68,7 +72,9 @@ class CertificateCheck:
             raise Unauthenticated(f"cannot accept calls from {caller}", reason, advice, denial=Denial.REVOKED)
 
     async def admit(self, caller: Caller) -> None:
-        """Checks a certificate that may be newer than this manager's copy of the state.
+        """Checks a caller's certificate, and catches up with the leader before rejecting it.
+
+        The certificate may have been issued so recently that this manager's copy of the state does not list it yet.
 
         Raises:
             Unauthenticated: the certificate is not valid.
@@ -89,7 +95,8 @@ class CertificateCheck:
 
     def _refresh(self) -> Cluster | None:
         clusters = self._store.all(Cluster)
-        if clusters and clusters[0] is not self._cluster:  # Stored objects are never changed in place.
+        # Stored objects are never modified in place, so comparing identities detects every change.
+        if clusters and clusters[0] is not self._cluster:
             cluster = self._cluster = clusters[0]
             self._issuers = roots.trusted_key_ids(cluster.root_ca)
             self._expiry_unix_ms = {
@@ -99,7 +106,10 @@ class CertificateCheck:
 
 
 def revoke_node(transaction: Transaction, node: Node) -> None:
-    """Revokes a node's certificates. Call this in the transaction that removes the node."""
+    """Revokes a node's certificates by listing the node as removed until they expire.
+
+    Call this in the transaction that removes the node.
+    """
     if (expiry_ms := roots.expiry_ms(node)) <= transaction.now_unix_ms:
         return
     for cluster in transaction.all(Cluster):
@@ -109,7 +119,10 @@ def revoke_node(transaction: Transaction, node: Node) -> None:
 
 
 class RemovedNodes:
-    """A cached check for removed nodes, fast enough to run on every call."""
+    """A callable that tells whether a node ID belongs to a node that was removed from the cluster.
+
+    The IDs are cached, so the check is fast enough to run on every call.
+    """
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -126,7 +139,7 @@ class RemovedNodes:
 
 
 class DemotedManagers:
-    """A check for nodes that present a manager certificate but have since been issued a worker certificate."""
+    """A callable that tells whether a node has been demoted, so that its old manager certificate can be rejected."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader

@@ -1,11 +1,13 @@
-"""The certificate authority's decisions, as functions of the Cluster and Node objects.
+"""The logic of the cluster CA, as functions of Cluster and Node objects: signing, join tokens and root rotation.
 
-A rotation from root R to root N leaves the steady phase for two others. Each ends when every node has renewed.
+A rotation from root R to root N starts in the steady phase and passes through two more. Each of the two ends when every
+node has renewed its certificate.
 
-- steady: RootCa holds R. Tokens name R, and nodes trust R.
-- renewing: RootCa.rotation holds N. N signs certificates and is cross-signed by R, so nodes that know only R accept
+- steady: RootCa has R. Join tokens pin R, and nodes trust R.
+- renewing: RootCa.rotation has N. N signs certificates and is cross-signed by R, so nodes that know only R accept
   them. Nodes renew and trust both roots.
-- dropping: RootCa holds N, and new tokens name N. Users of R are revoked. Nodes renew again and trust only N.
+- dropping: RootCa has N, and new join tokens pin N. User certificates that R signed are revoked. Nodes renew again
+  and trust only N.
 
 All nodes accept each other's certificates throughout, so they can reconnect at any time.
 """
@@ -55,7 +57,7 @@ def trusted_roots(root_ca: RootCa) -> bytes:
 
 
 def trusted_key_ids(root_ca: RootCa) -> set[str]:
-    """Returns the IDs of the keys of `trusted_roots`, as in `CertificateInfo.issuer_key_id`."""
+    """Returns the key IDs of the currently trusted root CAs, for comparison with `CertificateInfo.issuer_key_id`."""
     if not root_ca.key_pem:
         return set()
     return {Authority(root_ca.certificate_pem, root_ca.key_pem).key_id, signing_authority(root_ca).key_id}
@@ -91,7 +93,8 @@ def next_phase(root_ca: RootCa) -> RootCa:
         after.key_pem = root_ca.rotation.new_key_pem
         after.certificate_digest = digest(after.certificate_pem)
         after.rotation.CopyFrom(RootRotation(started_at_unix_ms=root_ca.rotation.started_at_unix_ms, dropping=True))
-        # The digest in a token is public, so whoever knows an old token could otherwise derive the new one.
+        # A join token is the root's public digest plus a secret. Without new secrets, anyone who knows an old token
+        # could derive the new one.
         rotate_tokens(after, worker=True, manager=True)
     elif phase == RootPhase.ROOT_PHASE_DROPPING:
         after.ClearField("rotation")
@@ -114,7 +117,7 @@ def certificate_role(node: Node) -> NodeRole.ValueType:
 
 @dataclass(frozen=True, slots=True)
 class CertificateTarget:
-    """The properties that every node certificate should have."""
+    """The issuer and trust bundle that every node's certificate should have. A node that differs must renew."""
 
     #: The ID of the current signing key.
     issuer_key_id: str
@@ -122,7 +125,7 @@ class CertificateTarget:
     roots_digest: str
 
     def is_met_by(self, node: Node) -> bool:
-        """Returns whether a node's certificate is up to date."""
+        """Returns whether a node's certificate has this issuer and trust bundle, and the right role for the node."""
         certificate = node.certificate
         return (
             certificate.issuer_key_id == self.issuer_key_id
@@ -132,17 +135,17 @@ class CertificateTarget:
 
 
 def certificate_target(root_ca: RootCa) -> CertificateTarget:
-    """Returns the properties that node certificates should currently have."""
+    """Returns the issuer and trust bundle that node certificates should have in the current rotation phase."""
     return CertificateTarget(signing_authority(root_ca).key_id, bundle_digest(trusted_roots(root_ca)))
 
 
 def expiry_ms(node: Node) -> int:
-    """Returns the Unix time at which all certificates that a node was given have expired."""
+    """Returns the Unix time in milliseconds by which every certificate ever issued to a node will have expired."""
     return max(node.certificate.not_after_unix_ms, node.certificate.last_expiry_unix_ms)
 
 
 def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms: int) -> NodeCertificate:
-    """Signs a node's certificate request and returns the record for its Node object.
+    """Signs a node's certificate request, and returns the value to store in `Node.certificate`.
 
     Raises:
         InvalidArgument: the request is not valid.
@@ -172,7 +175,7 @@ def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms:
 
 
 def token_text(root_ca: RootCa, secret: str) -> str:
-    """Returns the join token for a secret."""
+    """Returns the text of a join token, which combines the root certificate's digest with the given secret."""
     return JoinToken(digest(root_ca.certificate_pem), secret).to_text()
 
 

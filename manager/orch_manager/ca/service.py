@@ -75,7 +75,10 @@ class CAService(WebUiSessionService, CAServicer):
     async def GetRootCertificate(
         self, request: ca.GetRootCertificateRequest, context: _Context
     ) -> ca.GetRootCertificateResponse:
-        """Returns the root certificate with the requested digest, or by default the one that tokens name."""
+        """Returns the trusted root certificate with the requested digest, or else the root that join tokens pin.
+
+        The latter is the default for a request without a digest. An unknown digest raises `NotFound`.
+        """
         del context
         bundle = roots.trusted_roots(self._cluster(self._store).root_ca)
         certificates = [first(text + _PEM_END) for text in bundle.split(_PEM_END) if text.strip()]
@@ -147,7 +150,7 @@ class CAService(WebUiSessionService, CAServicer):
             with translate_errors("cannot rotate the join token"):
                 await self._store.update(write, reason="rotate join tokens")
         root_ca = self._cluster(self._store).root_ca
-        roots.signing_authority(root_ca)  # raises if the cluster has no CA
+        roots.signing_authority(root_ca)  # This is called only to raise an error if the cluster has no CA.
         return ca.JoinTokensResponse(
             worker=roots.token_text(root_ca, root_ca.join_tokens.worker),
             manager=roots.token_text(root_ca, root_ca.join_tokens.manager),
@@ -179,7 +182,10 @@ class CAService(WebUiSessionService, CAServicer):
     async def IssueNodeCertificate(
         self, request: ca.IssueNodeCertificateRequest, context: _Context
     ) -> ca.IssueNodeCertificateResponse:
-        """Admits or readmits a node that presents a token. Without a token, renews the caller's certificate."""
+        """Issues a certificate to a node that joins or rejoins with a token, or renews the calling node's certificate.
+
+        A request without a token is a renewal.
+        """
         del context
         call = current_call()
 
@@ -213,7 +219,7 @@ class CAService(WebUiSessionService, CAServicer):
     def _joining_node(
         self, transaction: Transaction, cluster: Cluster, request: ca.IssueNodeCertificateRequest
     ) -> Node:
-        """Returns the node that a token admits, which is either new or already known."""
+        """Returns the Node object for a host that joins with a token: its existing node, or else a new one."""
         role = self._role_of_token(cluster, request.token)
         known = self._known_node(transaction, cluster, request)
         if known is not None and not known.awaits_rejoin:
@@ -234,7 +240,14 @@ class CAService(WebUiSessionService, CAServicer):
 
     @staticmethod
     def _known_node(transaction: Transaction, cluster: Cluster, request: ca.IssueNodeCertificateRequest) -> Node | None:
-        """Returns the existing node if the request is a retry or proves ownership of an earlier certificate."""
+        """Returns the existing Node object of a joining host, or None if the host is new to the cluster.
+
+        The host is recognised if it retries the same certificate request, or proves that it owns the key of an earlier
+        certificate.
+
+        Raises:
+            FailedPrecondition: a manager that was restored from the host's backup has taken over its identity.
+        """
         if retried := transaction.find(Node, csr=request.csr_pem):
             return retried[0]
         if not request.previous_certificate_pem:
@@ -261,7 +274,11 @@ class CAService(WebUiSessionService, CAServicer):
 
     @staticmethod
     def _renewing_node(transaction: Transaction, caller: Caller) -> Node:
-        """Returns the node whose certificate the caller presented."""
+        """Returns an editable copy of the calling node's Node object, for a certificate renewal.
+
+        Raises:
+            Unauthenticated: the caller is not a node, or has been removed from the cluster.
+        """
         what = "cannot renew a certificate"
         if not caller.is_node:
             raise Unauthenticated(what, f"{caller} presented neither a node certificate nor a token", _TOKEN_ADVICE)
@@ -290,7 +307,7 @@ class CAService(WebUiSessionService, CAServicer):
     async def IssueUserCertificate(
         self, request: ca.IssueUserCertificateRequest, context: _Context
     ) -> ca.IssueUserCertificateResponse:
-        """Issues a client certificate, and adds its user if the name is new."""
+        """Issues a client certificate for a user, and adds the user to the cluster if the name is new."""
         del context
         what = f"cannot issue a certificate for user {request.user!r}"
         if not _USER_NAME.fullmatch(request.user):
@@ -312,7 +329,8 @@ class CAService(WebUiSessionService, CAServicer):
         def write(transaction: Transaction) -> ca.IssueUserCertificateResponse:
             cluster = transaction.edit(Cluster, self._cluster(transaction).id)
             serials = (each.serial for user in cluster.users for each in user.certificates)
-            if caller.serial and caller.serial not in serials:  # the removal came after this call was authorised
+            # The caller was removed after this call had been authorised.
+            if caller.serial and caller.serial not in serials:
                 raise Unauthenticated(what, f"{caller} has just been removed")
             if request.team and request.team not in cluster.teams:
                 raise NotFound(what, f"there is no team {request.team}", f"create it: orch team create {request.team}")
@@ -341,12 +359,12 @@ class CAService(WebUiSessionService, CAServicer):
         return ca.ListUsersResponse(users=sorted(self._cluster(self._store).users, key=lambda user: user.name))
 
     async def RemoveUser(self, request: ca.RemoveUserRequest, context: _Context) -> ca.RemoveUserResponse:
-        """Revokes all certificates of a user, and with them the sessions of the web UI."""
+        """Removes a user, which revokes all of the user's certificates and ends the user's web UI sessions."""
         del context
 
         def write(transaction: Transaction) -> User:
             cluster = transaction.edit(Cluster, self._cluster(transaction).id)
-            # Callers of the Unix socket have sessions but no certificates.
+            # Users who came through the Unix socket have web UI sessions but no certificates.
             is_local = any(each.user == request.user and not each.serial for each in cluster.web_ui_sessions)
             if is_local:
                 retain_sessions(cluster, lambda each: each.user != request.user)
@@ -370,7 +388,11 @@ class CAService(WebUiSessionService, CAServicer):
 
 
 def _replace_namesake(transaction: Transaction, node: Node, hostname: str) -> None:
-    """Gives a new node the spec and the volumes of the node that an administrator has kept for its host, if any."""
+    """Replaces the old node with the same host name by a joining node, if the old node awaits a rejoin.
+
+    An administrator has kept such a node so that the new node inherits its spec and its volumes. The old Node object is
+    deleted.
+    """
     for old in transaction.find(Node, hostname=hostname):
         if old.awaits_rejoin:
             node.spec.CopyFrom(old.spec)

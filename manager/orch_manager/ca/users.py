@@ -1,4 +1,7 @@
-"""The list of users in the Cluster object. A user certificate is valid only while it is on that list."""
+"""Maintains the list of users and their certificates in the Cluster object.
+
+A user certificate is valid only while it is on that list.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,13 @@ from orch_rpc.errors import NotFound, ResourceExhausted
 
 
 def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str, lifetime_ms: int) -> list[str]:
-    """Lists a new certificate, and returns warnings. A user has one role and team, so a change revokes the others.
+    """Adds a newly issued user certificate to the Cluster object, and returns warnings.
+
+    A user has only one role and one team, so a certificate with a different role or team revokes the user's earlier
+    certificates.
 
     Raises:
-        ResourceExhausted: the list is full.
+        ResourceExhausted: the cluster has reached its limit of user certificates.
     """
     name, role, team = issued.subject.name, USER_ROLES[issued.subject.role], issued.subject.team
     user = next((each for each in cluster.users if each.name == name), None)
@@ -48,7 +54,7 @@ def add_certificate(cluster: Cluster, issued: CertificateInfo, issued_by: str, l
 
 
 def remove_user(cluster: Cluster, name: str) -> User:
-    """Removes a user with all its certificates, and returns it.
+    """Removes a user and all of the user's certificates from the Cluster object, and returns the removed user.
 
     Raises:
         NotFound: there is no such user.
@@ -61,7 +67,7 @@ def remove_user(cluster: Cluster, name: str) -> User:
 
 
 def retain_certificates(cluster: Cluster, is_retained: Callable[[UserCertificate], bool]) -> None:
-    """Drops all other certificates, and the users who then have none."""
+    """Keeps only the user certificates for which `is_retained` is true, and removes users who are left with none."""
     for index, user in reversed(list(enumerate(cluster.users))):
         retained = list(filter(is_retained, user.certificates))
         del user.certificates[:]
@@ -71,7 +77,11 @@ def retain_certificates(cluster: Cluster, is_retained: Callable[[UserCertificate
 
 
 def forget_expired(cluster: Cluster, now_ms: int) -> None:
-    """Drops the expired certificates. A user who has no other is remembered, so that expiry is not a recovery."""
+    """Removes expired user certificates from the Cluster object.
+
+    A user whose last certificate has expired moves to `expired_users`. The expiry is then still reported as a problem,
+    instead of looking as if the problem had been resolved.
+    """
     expired = (user for user in cluster.users if last_certificate(user).not_after_unix_ms <= now_ms)
     cluster.expired_users.extend(map(_brief, expired))
     del cluster.expired_users[: -defaults.USER_WARNINGS]
@@ -79,7 +89,10 @@ def forget_expired(cluster: Cluster, now_ms: int) -> None:
 
 
 def expiring_users(cluster: Cluster, now_ms: int, *, serial: str | None = None) -> list[User]:
-    """Returns the users whose expiry is a problem, or of those only the one who has a certificate with `serial`."""
+    """Returns summaries of the users whose last certificate has expired or expires soon, up to a limit.
+
+    If `serial` is given, only the user who has the certificate with that serial number is considered.
+    """
     users = [*cluster.users, *reversed(cluster.expired_users)]
     if serial is not None:
         users = [user for user in cluster.users if any(each.serial == serial for each in user.certificates)]

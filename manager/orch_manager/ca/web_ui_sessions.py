@@ -1,4 +1,7 @@
-"""The codes and sessions of the web UI, which the Cluster object lists. See docs/decisions/0064-sign-in.md."""
+"""Manages the web UI's sign-in codes and sessions, which are stored in the Cluster object.
+
+See docs/decisions/0064-sign-in.md.
+"""
 # ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
@@ -32,24 +35,28 @@ _NO_CODE: Final = "cannot issue a sign-in code"
 
 
 class WebUiSessionService:
-    """The methods of the CA service that concern the web UI."""
+    """The methods of the CA's gRPC service that sign users in to and out of the web UI."""
 
     def __init__(self, store: Store, clock: Clock, run_dir: Path) -> None:
         self._store = store
         self._clock = clock
         self._url_file = run_dir / WEB_UI_URL_FILE
         self._certificates = CertificateCheck(store, clock)
-        self._codes = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)  # even readers cause these writes
+        # Issuing a code writes to the store, and even read-only users may request one.
+        self._codes = RateLimit(1, defaults.SIGN_IN_ATTEMPTS)
 
     async def WebUiAddress(self, request: ca.WebUiAddressRequest, context: Any) -> ca.WebUiAddressResponse:
-        """Returns the address that this node's orchd has recorded."""
+        """Returns the URL of this node's web UI as orchd has recorded it, or an empty URL if there is none."""
         del request, context
         with suppress(FileNotFoundError):
             return ca.WebUiAddressResponse(url=self._url_file.read_text())
         return ca.WebUiAddressResponse()
 
     async def IssueSignInCode(self, request: ca.IssueSignInCodeRequest, context: Any) -> ca.IssueSignInCodeResponse:
-        """Starts a session that a code opens."""
+        """Issues a one-time code for signing in to the web UI, and stores a pending session for the code.
+
+        The session belongs to the user named in the request, or by default to the caller.
+        """
         del context
         caller = current_call().caller
         code = secrets.token_hex(16)
@@ -66,7 +73,7 @@ class WebUiSessionService:
             session.code_digest = _digest(code)
             session.ends_at_unix_ms = now_ms + defaults.SIGN_IN_CODE_MS
             _add_session(cluster, session, now_ms)
-            # Other users must not be able to lock the administrators out.
+            # Administrators are exempt from the limit, so that other users cannot lock them out.
             if len(cluster.web_ui_sessions) > defaults.WEB_UI_SESSIONS and session.role != UserRole.ADMIN:
                 raise ResourceExhausted(_NO_CODE, "the cluster has too many sessions", "try again later")
             transaction.update(cluster)
@@ -76,10 +83,10 @@ class WebUiSessionService:
         return ca.IssueSignInCodeResponse(code=code)
 
     async def SignIn(self, request: ca.SignInRequest, context: Any) -> ca.SignInResponse:
-        """Exchanges a code for a token, once."""
+        """Exchanges a sign-in code for a web UI session token. Each code works only once."""
         del context
         call = current_call()
-        caller = call.caller  # `_attribute` replaces it
+        caller = call.caller  # Saved here, because `_attribute` replaces `call.caller`.
         digest = _digest(request.code)
         token = secrets.token_hex(32)
         now_ms = self._clock.unix_ms()
@@ -102,7 +109,7 @@ class WebUiSessionService:
         return ca.SignInResponse(token=token)
 
     async def CheckSessions(self, request: ca.CheckSessionsRequest, context: Any) -> ca.CheckSessionsResponse:
-        """Returns the sessions that are still valid, and why the others are not."""
+        """Returns a status for each web UI session token: the session if it is valid, or else why it has ended."""
         del context
         statuses = self._statuses(request)
         if not request.stale and any(status.reason for status in statuses):
@@ -113,7 +120,7 @@ class WebUiSessionService:
         return ca.CheckSessionsResponse(statuses=statuses)
 
     async def SignOut(self, request: ca.SignOutRequest, context: Any) -> ca.SignOutResponse:
-        """Removes a session."""
+        """Ends the web UI session that has the given token. An unknown token is ignored."""
         del context
         call = current_call()
         caller, digest = call.caller, _digest(request.token)
@@ -148,24 +155,27 @@ class WebUiSessionService:
             return "the session has expired"
         if self._certificates.refusal_reason(_user_of(session)):
             return f"user {session.user} was removed or has another role, or the certificate has expired"
-        # Pages share what they read, so the check of each call is not enough.
+        # The web UI's pages share the data that they read, so it is not enough to check the team on each call.
         if lacks_team(cluster_of(self._store).teams, session.role, session.team):
             return f"user {session.user} belongs to no team"
         return ""
 
 
 def retain_sessions(cluster: Cluster, is_retained: Callable[[WebUiSession], bool]) -> None:
-    """Drops all other sessions."""
+    """Keeps only the web UI sessions for which `is_retained` is true in the Cluster object."""
     retained = list(filter(is_retained, cluster.web_ui_sessions))
     del cluster.web_ui_sessions[:]
     cluster.web_ui_sessions.extend(retained)
 
 
 def _add_session(cluster: Cluster, new: WebUiSession, now_ms: int) -> None:
-    """Adds a session, and drops those that have expired or exceed its user's limit. Unused codes count apart."""
+    """Adds a web UI session to the Cluster object, and drops expired sessions and the user's oldest excess ones.
+
+    The per-user limit applies separately to signed-in sessions and to unused sign-in codes.
+    """
     kind = new.user, bool(new.token_digest)
     others = [each.code_digest for each in cluster.web_ui_sessions if (each.user, bool(each.token_digest)) == kind]
-    kept = defaults.WEB_UI_USER_SESSIONS - 1  # leaves room for the new one
+    kept = defaults.WEB_UI_USER_SESSIONS - 1  # Leave room for the new session.
     excess = others[:-kept]
     retain_sessions(cluster, lambda each: each.ends_at_unix_ms > now_ms and each.code_digest not in excess)
     cluster.web_ui_sessions.append(new)
@@ -186,12 +196,19 @@ def _session_of_user(cluster: Cluster, name: str) -> WebUiSession:
 
 
 def _reachable(cluster: Cluster, caller: Caller) -> list[WebUiSession]:
-    """Returns the sessions that a caller may use. A web UI that runs with a user's certificate serves no one else."""
+    """Returns the web UI sessions that a calling gateway may use.
+
+    A caller on the Unix socket may use all sessions. A web UI that runs with a user's certificate may use only that
+    user's sessions.
+    """
     return [each for each in cluster.web_ui_sessions if caller.kind is CallerKind.LOCAL or each.user == caller.id]
 
 
 def _attribute(call: Call, caller: Caller, session: WebUiSession | None, address: str) -> None:
-    """Makes the audit log name the person at the browser instead of the gateway."""
+    """Replaces a call's caller with the web UI user, so that the audit log names that person instead of the gateway.
+
+    This applies only to callers on the Unix socket.
+    """
     if caller.kind is CallerKind.LOCAL:
         person = _user_of(session) if session else ANONYMOUS
         call.caller = replace(person, address=web_ui_address(address), forwarded_by=caller.forwarded_by)

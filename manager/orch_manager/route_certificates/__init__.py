@@ -1,1 +1,1 @@
-"""Certificates for the hosts of routes: from the local CA, from an ACME server or from a secret."""
+"""Provides TLS certificates for the hosts of routes, from the local CA, an ACME server or a user's secret."""

@@ -1,4 +1,7 @@
-"""The process that serves one `Order`. It reads it from standard input and prints the `Outcome`, both as JSON."""
+"""The ACME client: a child process of the leader that carries out one certificate `Order`.
+
+It reads the `Order` from standard input and prints the `Outcome`, both as JSON.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ _POLL_S: Final = 0.2
 _SELF_CHECKS_AT_ONCE: Final = 32
 _TEXT_LENGTH: Final = 300
 _POINT: Final = f"point the name at a node and open port {defaults.HTTP_PORT}"
-#: By the type of the CA's error (RFC 8555, section 6.7). The CA's own text is the `detail`.
+#: Messages for the user, by the type of the CA's error (RFC 8555, section 6.7). `{detail}` is the CA's own text.
 _PROBLEMS: Final = {
     "connection": "the CA could not connect to {address}; " + _POINT + " (the CA says: {detail})",
     "dns": "the CA could not resolve the name; " + _POINT + " (the CA says: {detail})",
@@ -52,11 +55,11 @@ _BINDING_ADVICE: Final = "set it with orch cluster update --acme-eab-id ID --acm
 
 
 class _OrderError(Exception):
-    """Its text has the reason and the advice."""
+    """A failed order, with a message for the user that gives the reason and advice."""
 
 
 class _Network(client.ClientNetwork):
-    """Survives several bad nonces in a row, and notes how long the CA asks its clients to stay away."""
+    """The ACME library's HTTP client, extended to retry repeated `badNonce` errors and to record `Retry-After`."""
 
     retry_after_ms = 0
 
@@ -71,18 +74,25 @@ class _Network(client.ClientNetwork):
 
     def note(self, response: requests.Response, **_options: Any) -> None:
         if not response.ok and (text := response.headers.get("Retry-After")):
-            with suppress(ValueError):  # the library misreads dates outside UTC
+            with suppress(ValueError):  # The header is parsed here because the library misreads dates outside UTC.
                 seconds = int(text) if text.isdigit() else parsedate_to_datetime(text).timestamp() - time.time()
                 self.retry_after_ms = round(seconds * 1000)
 
 
 def _plain(text: object) -> str:
-    """Returns a foreign text as one short line of printable ASCII."""
+    """Sanitises untrusted text, such as a CA's error, into one short line of printable ASCII."""
     return " ".join(re.sub(r"[^ -~]", " ", str(text)).split())[:_TEXT_LENGTH]
 
 
 def _wait_for_nodes(order: Order, thumbprint: str) -> None:
-    """Asks each node what the CA will ask. A firewall may hide nodes from the leader, so silence only delays."""
+    """Waits until the ingress nodes answer a test HTTP-01 challenge, before the CA is asked to send the real one.
+
+    A firewall may hide nodes from the leader, so a node that does not answer normally only delays the order by
+    `order.wait_ms`.
+
+    Raises:
+        _OrderError: no node answered, and `order.needs_node` is set.
+    """
     deadline_s = time.monotonic() + order.wait_ms / 1000
     token = secrets.token_urlsafe(32)
     expected = f"{token}.{thumbprint}".encode()
@@ -104,7 +114,7 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
             return False
 
     def ask_in_turn() -> None:
-        with suppress(IndexError):  # no node is left
+        with suppress(IndexError):  # The queue is empty, so no node is left to ask.
             while time.monotonic() < deadline_s:
                 node = waiting.popleft()
                 if ask(node):
@@ -113,7 +123,8 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
                     waiting.append(node)
                     time.sleep(_POLL_S)
 
-    # No timeout of a socket ends an answer that keeps dripping, so such a thread is left behind.
+    # A socket timeout does not end a response that trickles in slowly, so these are daemon threads that can be
+    # abandoned.
     threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_SELF_CHECKS_AT_ONCE]]
     for thread in threads:
         thread.start()
@@ -124,11 +135,16 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
 
 
 def _register(acme: client.ClientV2, key: JWK, order: Order, wanted: messages.NewRegistration) -> None:
-    """Creates the account, or raises `ConflictError` with the one that exists."""
+    """Registers a new ACME account, with an external account binding if one is configured or required.
+
+    Raises:
+        ConflictError: the key already has an account, whose URL is in the error.
+        _OrderError: the binding is missing, or the CA rejects it.
+    """
     if not order.eab_id and not acme.external_account_required():
         acme.new_account(wanted)
         return
-    try:  # a binding may be valid only once
+    try:  # Look for an existing account first, because a binding may be valid for only one use.
         acme.new_account(messages.NewRegistration(only_return_existing=True))
     except messages.Error as error:
         if error.code != "accountDoesNotExist":
@@ -146,7 +162,7 @@ def _register(acme: client.ClientV2, key: JWK, order: Order, wanted: messages.Ne
 
 
 def _sign_in(acme: client.ClientV2, key: JWK, order: Order) -> None:
-    """Creates or finds the account, and keeps its address up to date."""
+    """Creates or looks up the cluster's ACME account, and updates its email address if that has changed."""
     wanted = messages.NewRegistration.from_data(email=order.email or None, terms_of_service_agreed=True)
     try:
         _register(acme, key, order, wanted)
@@ -169,7 +185,7 @@ def _issue(acme: client.ClientV2, account: JWK, order: Order, outcome: Outcome) 
     limit = dt.timedelta(milliseconds=defaults.ACME_ORDER_TIMEOUT_MS * 2 / 3)
     deadline = dt.datetime.now() + limit  # noqa: DTZ005 - the library uses local time
     for authorization in opened.authorizations:
-        if authorization.body.status == messages.STATUS_PENDING:  # the CA may reuse a recent one
+        if authorization.body.status == messages.STATUS_PENDING:  # Otherwise the CA has reused a recent authorisation.
             offered = [each for each in authorization.body.challenges if isinstance(each.chall, kind)]
             if not offered:
                 raise errors.Error(f"it offers no {kind.typ.upper()} challenge")
@@ -177,7 +193,8 @@ def _issue(acme: client.ClientV2, account: JWK, order: Order, outcome: Outcome) 
                 outcome.txt_value, outcome.opened = offered[0].validation(account), opened.json_dumps()
                 return
             outcome.is_unvalidated = True
-            if offered[0].status == messages.STATUS_PENDING:  # otherwise the former leader has answered it
+            # Otherwise a former leader has already answered the challenge.
+            if offered[0].status == messages.STATUS_PENDING:
                 acme.answer_challenge(offered[0], offered[0].response(account))
     validated = acme.poll_authorizations(opened, deadline)
     outcome.is_unvalidated = False
@@ -207,7 +224,10 @@ def _serve(order: Order, network: _Network, account: JWK, outcome: Outcome) -> N
 
 
 def _explain_problem(problem: messages.Error, order: Order, *, is_about_request: bool) -> str:
-    """Explains a problem that the CA reports. Only the CA's text names the address that it has tried."""
+    """Turns an ACME error from the CA into a message with advice for the user.
+
+    The IP address that the CA tried to reach is extracted from the error's text, because no field contains it.
+    """
     detail = _plain(re.sub(r"/\.well-known/acme-challenge/[-\w]+", "", problem.detail or problem.typ))
     if ipv6 := re.search(r"(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}(?=\]|: )", detail):
         address = f"[{ipv6[0]}]:{defaults.HTTP_PORT} (the name's AAAA record)"
@@ -216,7 +236,7 @@ def _explain_problem(problem: messages.Error, order: Order, *, is_about_request:
         address = f"{ipv4[0] if ipv4 else order.host}:{defaults.HTTP_PORT}"
     code = "dns" if "could not resolve" in detail.lower() else problem.code or ""
     if code == "unauthorized" and is_about_request:
-        code = ""  # the CA refuses the account, not the answer to a challenge
+        code = ""  # The CA rejects the account, not the answer to a challenge.
     if order.uses_dns and code in ("connection", "dns", "unauthorized"):
         return _RECORD_PROBLEM.format(detail=detail)
     return _PROBLEMS.get(code, "the CA refused: {detail}").format(address=address, detail=detail)
@@ -242,12 +262,12 @@ def _reason(error: Exception, order: Order) -> str:
 
 
 def main() -> None:
-    """Serves one order."""
+    """Reads one `Order` from standard input, carries it out at the ACME CA, and prints the `Outcome`."""
     prepare_child(defaults.ACME_ORDER_TIMEOUT_MS, client)
     order, outcome = Order(**json.load(sys.stdin)), Outcome()
     account = JWK.load(order.account_key_pem.encode())
     roots: Any = True
-    if order.ca_pem:  # Requests wants a path
+    if order.ca_pem:  # Requests accepts root certificates only as a file path.
         file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - open until the process exits
         file.write(order.ca_pem.encode())
         roots = f"/proc/self/fd/{file.fileno()}"
@@ -255,7 +275,7 @@ def main() -> None:
     network.session.hooks["response"].append(network.note)
     try:
         _serve(order, network, account, outcome)
-    except Exception as error:  # the library passes on whatever a malformed answer causes
+    except Exception as error:  # A malformed response can make the library raise any exception.
         outcome.error, outcome.retry_after_ms = _reason(error, order), network.retry_after_ms
     json.dump(asdict(outcome), sys.stdout)
 

@@ -1,6 +1,7 @@
-"""The process for a `DnsStep` at the name servers. It reads it from standard input and prints the `DnsResult`.
+"""The child process that carries out one `DnsStep` by querying a zone's name servers, for a DNS-01 challenge.
 
-It runs every few seconds while an order waits, so it does not import the providers.
+It reads the step from standard input and prints the `DnsResult`. It runs every few seconds while an order waits for its
+TXT record, so it avoids importing the DNS providers' libraries.
 """
 
 from __future__ import annotations
@@ -34,11 +35,17 @@ NOT_IN_DNS: Final = "the leader cannot find {} in DNS; check the name, or give t
 
 
 class StepError(Exception):
-    """Its text is orch's own, and so has no credentials."""
+    """A failed DNS step. The message is written by orch, so it contains no credentials and is safe to show."""
 
 
 def apex_of(zone: str) -> str:
-    """Returns the name under which the provider has a zone. A stored zone may be only a part of that."""
+    """Returns the apex of the real DNS zone that contains `zone`, which is the name that the DNS provider knows.
+
+    A zone that is configured in orch may be only a subdomain of the provider's zone.
+
+    Raises:
+        StepError: DNS has no zone for the name below its top-level domain.
+    """
     with suppress(dns.exception.DNSException):
         apex = dns.resolver.zone_for_name(zone).to_text(omit_final_dot=True)
         if "." in apex:
@@ -80,7 +87,10 @@ def _check_not_delegated(response: dns.message.Message, name: str, apex: str) ->
 
 
 def _look_up(zone: str, name: str, kind: RdataType) -> dict[str, set[str]]:
-    """Returns a name's records at each of the zone's servers that answers, or else at the resolver."""
+    """Queries a zone's authoritative name servers for a name's records, and returns the values by server.
+
+    Servers that do not answer are left out. If none answers, the recursive resolver is asked instead.
+    """
     apex = apex_of(zone)
     servers: list[str] = []
     with suppress(dns.exception.DNSException):
@@ -94,12 +104,16 @@ def _look_up(zone: str, name: str, kind: RdataType) -> dict[str, set[str]]:
         _check_not_delegated(response, name, apex)
         if response.flags & dns.flags.AA:
             found[server.rstrip(".")] = _values(response, name, kind)
-    # Some networks block or intercept port 53.
+    # The resolver is the fallback because some networks block or intercept port 53.
     return found or {_RESOLVER: _values(_ask_resolver(zone, name, kind), name, kind)}
 
 
 def _alias(step: DnsStep) -> str:
-    """Returns the target of a name's own CNAME. That of a wildcard ends as soon as the name has a record."""
+    """Returns the target of the CNAME record at the step's name, or "" if there is none.
+
+    A CNAME that comes from a wildcard record is ignored, because it stops applying as soon as the name has a TXT
+    record.
+    """
 
     def targets(name: str) -> set[str]:
         return {each.lower() for found in _look_up(step.zone, name, RdataType.CNAME).values() for each in found}
@@ -123,14 +137,17 @@ def _serve(step: DnsStep) -> DnsResult:
 
 
 def serve_step(serve: Callable[[DnsStep], DnsResult]) -> None:
-    """Serves the one step of this process."""
+    """Reads one `DnsStep` from standard input, passes it to `serve`, and prints the `DnsResult` as JSON.
+
+    This is the main function of both DNS child processes.
+    """
     prepare_child(defaults.DNS_STEP_TIMEOUT_MS, dns.resolver)
     step = DnsStep(**json.load(sys.stdin))
-    if step.resolvers:  # dns-lexicon uses the default resolver too
+    if step.resolvers:  # Replace the default resolver, because dns-lexicon uses it too.
         dns.resolver.default_resolver = dns.resolver.Resolver(configure=False)
         dns.resolver.default_resolver.nameservers = step.resolvers
     try:
-        with redirect_stdout(sys.stderr):  # some providers print
+        with redirect_stdout(sys.stderr):  # Some providers print, which would corrupt the JSON result.
             result = serve(step)
     except StepError as error:
         result = DnsResult(error=str(error))

@@ -1,4 +1,7 @@
-"""Drives the orders that use DNS-01, and deletes their records. See decision 104."""
+"""Runs the ACME orders that use the DNS-01 challenge, and deletes their TXT records afterwards.
+
+See decision 104.
+"""
 
 from __future__ import annotations
 
@@ -34,20 +37,25 @@ from orch_support import loggers
 _log = loggers.get("certificates")
 _CNAMES: Final = 5
 _LONGEST_POLL_S: Final = 15
-#: One address may stand for many name servers, and the CA may reach a slower one.
+#: An extra wait once the name servers have the record. Many servers may share one address, and the CA may reach a
+#: slower one.
 _SETTLE_S: Final = 5
 _DELETE_RETRY_MS: Final = 600_000
-#: A shorter wait is not worth a write or a message.
+#: A wait for the name servers is reported to the user only if it lasts longer than this.
 _QUIET_S: Final = 10
 _OnDelay = Callable[[str], Awaitable[None]]
 
 
 class _OrderError(Exception):
-    """Ends an order before the CA validates it."""
+    """An error that ends a DNS-01 order before the CA is asked to validate the challenge."""
 
 
 class DnsOrders:
-    """The DNS challenges of the leader. They have their own processes, and hold none while they wait."""
+    """Carries out the leader's DNS-01 certificate orders, and cleans up their TXT records.
+
+    These orders have their own limit on concurrent child processes, and use no process while they wait for the name
+    servers.
+    """
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -57,12 +65,12 @@ class DnsOrders:
         self._processes = asyncio.Semaphore(defaults.ACME_ORDERS_AT_ONCE)
         self._signing_in = asyncio.Semaphore(defaults.ACME_ORDERS_AT_ONCE)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        #: The value of each host's record, while its order needs it.
+        #: The TXT value that each host's running order needs, by host. These records must not be deleted yet.
         self._in_use: dict[str, str] = {}
         self._wake = asyncio.Event()
 
     async def zone_problem(self, name: str, zone: DnsZone) -> str:
-        """Signs in at a zone's provider. Returns why that fails, or an empty string."""
+        """Tests a zone's credentials by signing in at its DNS provider. Returns the error, or "" on success."""
         step = DnsStep(DnsAction.SIGN_IN, name, zone.provider, dict(zone.options), resolvers=list(zone.resolvers))
         try:
             async with asyncio.timeout(defaults.DNS_SIGN_IN_TIMEOUT_MS / 1000), self._signing_in:
@@ -71,21 +79,28 @@ class DnsOrders:
             return "the provider or the managers' resolver did not answer in time"
 
     async def ask_ca(self, order: Order) -> Outcome:
-        """Runs the ACME client as soon as a process is free."""
+        """Runs the ACME client for an order, once the limit on concurrent child processes allows it."""
         async with self._processes:
             return await self.run_order(order)
 
     async def order(self, order: Order, team: str, is_wanted: Callable[[], bool], on_delay: _OnDelay) -> Outcome:
-        """Orders a certificate for a team's host.
+        """Orders a host's certificate with DNS-01: creates the TXT record, awaits it, and has the CA validate it.
 
-        It waits for the name servers only while `is_wanted`. If they are slow, `on_delay` gets the reason once.
+        Args:
+            order: the request for the ACME client.
+            team: the team that owns the host, or "". It limits where a CNAME may lead.
+            is_wanted: returns whether the certificate is still needed. If not, the wait for the name servers ends.
+            on_delay: called once with the reason if the name servers are slow.
+
+        Returns:
+            The certificate, or an outcome whose `error` says why the order failed.
         """
         outcome = Outcome()
         try:
             async with asyncio.timeout(defaults.DNS_ORDER_TIMEOUT_MS / 1000):
                 record = await self._locate(order.host, team)
                 outcome = await self.ask_ca(order)
-                if not outcome.txt_value:  # it has failed, or the CA has reused a validation
+                if not outcome.txt_value:  # The order has failed, or the CA has reused an earlier validation.
                     return outcome
                 record.value = self._in_use[order.host] = outcome.txt_value
                 zone = await self._create(record)
@@ -101,7 +116,11 @@ class DnsOrders:
             self._wake.set()
 
     async def _locate(self, host: str, team: str) -> ChallengeRecord:
-        """Returns where a host's record belongs."""
+        """Returns the zone and name at which a host's challenge TXT record must be created, after following CNAMEs.
+
+        Raises:
+            _OrderError: the name is in no zone with a DNS provider, or the team may not change it.
+        """
         first = name = challenge_name(host)
         for _ in range(_CNAMES):
             record = ChallengeRecord(zone=zone_of(name, issuer_keys(self._store).dns_zones), name=name)
@@ -131,7 +150,10 @@ class DnsOrders:
         return any(domain_covers(domain, each) for domain in permissions.domains for each in (host, f"*.{host}"))
 
     async def _create(self, record: ChallengeRecord) -> DnsZone:
-        """Creates a record, and returns the settings that it has used."""
+        """Creates a challenge TXT record at the DNS provider, and returns the zone settings that were used.
+
+        The record is noted in the store first, so that it is deleted later even if this leader dies.
+        """
         async with self._lock(record):
             record.created_unix_ms = self._clock.unix_ms()
             await self._note(record, exists=True)
@@ -141,7 +163,11 @@ class DnsOrders:
         return zone
 
     async def _wait_for(self, record: ChallengeRecord, is_wanted: Callable[[], bool], on_delay: _OnDelay) -> None:
-        """Waits until the name servers have a record."""
+        """Polls the zone's name servers, with backoff, until they all serve a challenge TXT record.
+
+        Raises:
+            _OrderError: the record did not appear in time, or the order is no longer wanted.
+        """
         loop = asyncio.get_running_loop()
         started_s, delay_s = loop.time(), 2
         is_reported = False
@@ -163,14 +189,18 @@ class DnsOrders:
         await asyncio.sleep(_SETTLE_S)
 
     async def delete_records(self) -> None:
-        """Deletes the records that no order uses, including those of former leaders. Runs until cancelled."""
+        """Deletes the challenge TXT records that no running order needs, including those left by former leaders.
+
+        Runs until cancelled.
+        """
         retry_ms: dict[str, int] = {}
         while True:
             self._wake.clear()
             records = issuer_keys(self._store).challenge_records
             retry_ms = {record.value: retry_ms.get(record.value, 0) for record in records}
             for record in records:
-                async with self._lock(record):  # the CA may give the next order the same value
+                # The check needs the lock, because the CA may give the next order the same value.
+                async with self._lock(record):
                     if record.value not in self._in_use.values() and retry_ms[record.value] <= self._clock.unix_ms():
                         retry_ms[record.value] = self._clock.unix_ms() + _DELETE_RETRY_MS
                         with suppress(StoreBusy, ProposalError):
@@ -202,7 +232,10 @@ class DnsOrders:
         await self._store.update(write, reason="certificates")
 
     def _lock(self, record: ChallengeRecord) -> asyncio.Lock:
-        """Keeps a zone's changes apart, and leaves only one process to a zone that hangs."""
+        """Returns the lock of a record's DNS zone.
+
+        It serialises the changes to the zone, and ensures that a hanging zone occupies only one child process.
+        """
         return self._locks.setdefault(record.zone, asyncio.Lock())
 
     def _zone(self, record: ChallengeRecord) -> DnsZone:

@@ -1,4 +1,7 @@
-"""The process for a `DnsStep` at the provider. It reads it from standard input and prints the `DnsResult`."""
+"""The child process that carries out one `DnsStep` at a DNS provider's API, for a DNS-01 challenge.
+
+It signs in, or creates or deletes a TXT record. It reads the step from standard input and prints the `DnsResult`.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,14 @@ from orch_manager.route_certificates.dns_lookups import NOT_IN_DNS, StepError, a
 from orch_manager.route_certificates.orders import DnsAction, DnsResult, DnsStep
 from orch_support.interpreter import PYTHON_MODULE
 
-#: One guesses the provider and runs programs for that. The other edits a file on whichever manager leads.
+#: Unsupported dns-lexicon providers. `auto` runs external commands to guess the provider, and `localzone` edits a file
+#: on whichever manager is the leader.
 _EXCLUDED: Final = ("auto", "localzone")
-#: The lowest that nearly all providers accept.
+#: The TTL of challenge records, which is the lowest that nearly all providers accept.
 _TTL_S: Final = 600
 _UPDATE_TIMEOUT_S: Final = 10
-#: Without one of these prefixes, a provider takes the option for a path on whichever manager leads.
+#: The prefixes that some options must have, by (provider, option). The provider would take any other value for the path
+#: of a file on the leader.
 _PREFIXES: Final = {
     ("googleclouddns", "auth_service_account_info"): ("base64::",),
     ("powerdns", "pdns_server"): ("https://", "http://"),
@@ -43,7 +48,10 @@ _REASONS: Final = {
 
 
 def _options(step: DnsStep, known: dict[str, Any]) -> dict[str, Any]:
-    """Returns the provider's options with their defaults. A name is not quoted: a stray token looks like one."""
+    """Validates the user's options for a DNS provider, and returns them merged with the defaults in `known`.
+
+    The error for an unknown option does not quote its name, because that may be a misplaced API token.
+    """
     options = {name: default for name, default in known.items() if not name.endswith("_file")}
     advice = f"{step.provider} takes {', '.join(options).upper()}"
     for variable, value in step.options.items():
@@ -69,7 +77,7 @@ def _options(step: DnsStep, known: dict[str, Any]) -> dict[str, Any]:
 def _provider(step: DnsStep) -> client.Client:
     if step.provider in _EXCLUDED:
         raise StepError(f"orch does not support the provider {step.provider}")
-    # Without resolve_zone_name, the library downloads a list to guess the zone.
+    # Without resolve_zone_name, the library downloads the public suffix list to guess the zone.
     settings = {"provider_name": step.provider, "domain": step.zone, "resolve_zone_name": True, "ttl": _TTL_S}
     config = ConfigResolver().with_dict(settings)  # type: ignore[no-untyped-call]
     try:
@@ -81,7 +89,7 @@ def _provider(step: DnsStep) -> client.Client:
             raise StepError(f"dns-lexicon has no provider named {step.provider}") from error
         command = shlex.join([*PYTHON_MODULE, "pip", "install", f"dns-lexicon[{step.provider}]"])
         raise StepError(f"the provider {step.provider} needs more packages; on every manager, run {command}") from error
-    apex_of(step.zone)  # the library would settle for a top-level domain
+    apex_of(step.zone)  # Raises if the zone is not in DNS. The library would accept a top-level domain instead.
     parser = argparse.ArgumentParser()
     provider.provider_class.configure_parser(parser)
     config.with_dict({step.provider: _options(step, vars(parser.parse_args([])))})
@@ -89,13 +97,16 @@ def _provider(step: DnsStep) -> client.Client:
 
 
 def _send_update(step: DnsStep) -> None:
-    """Serves the provider ddns (RFC 2136). That of dns-lexicon ignores the server's answer, even a refusal."""
+    """Carries out a step for the provider `ddns` by sending a dynamic DNS update (RFC 2136).
+
+    dns-lexicon's own implementation is not used, because it ignores the server's response, even a refusal.
+    """
     options = _options(step, {"auth_token": "", "ddns_server": ""})
     if options["auth_token"].count(":") != 2 or not options["ddns_server"]:
         raise StepError("ddns needs AUTH_TOKEN='ALGORITHM:KEY_NAME:SECRET' and DDNS_SERVER=ADDRESS")
     algorithm, key_name, secret = options["auth_token"].split(":")
     apex = apex_of(step.zone)
-    # An update without changes serves to sign in.
+    # To sign in, an update without changes is sent.
     update = dns.update.UpdateMessage(apex, keyring=dns.tsig.Key(key_name, secret, algorithm))
     if step.action == DnsAction.CREATE:
         update.add(f"{step.name}.", _TTL_S, "TXT", step.value)
@@ -110,7 +121,7 @@ def _send_update(step: DnsStep) -> None:
 
 
 def _call_provider(step: DnsStep) -> None:
-    with _provider(step) as zone:  # this signs in
+    with _provider(step) as zone:  # Entering the context signs in.
         if step.action == DnsAction.CREATE:
             zone.create_record("TXT", f"{step.name}.", step.value)
         elif step.action == DnsAction.DELETE:
@@ -118,7 +129,10 @@ def _call_provider(step: DnsStep) -> None:
 
 
 def _reason(error: Exception, step: DnsStep) -> str:
-    """Leaves out the text of a foreign error, in which providers repeat the credentials."""
+    """Returns a message for the user about a failed call to a DNS provider.
+
+    The text of a library's exception is left out, because providers repeat the credentials in it.
+    """
     if isinstance(error, StepError):
         return str(error)
     if isinstance(error, requests.HTTPError) and error.response is not None:
@@ -137,7 +151,7 @@ def _serve(step: DnsStep) -> DnsResult:
             _send_update(step)
         else:
             _call_provider(step)
-    except Exception as error:  # each provider has its own
+    except Exception as error:  # Each provider raises its own exception types.
         return DnsResult(error=_reason(error, step))
     return DnsResult()
 

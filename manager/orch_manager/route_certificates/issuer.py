@@ -1,9 +1,9 @@
-"""The leader service that keeps a certificate for every routed host, and reports it in the host's services.
+"""The leader service that maintains a TLS certificate for every routed host, and reports it in the host's services.
 
-An order takes time, can fail and counts against the CA's rate limits, but a host must be served at once. So the work
-has two parts. A visit settles a host: it stores the best certificate at hand, if only one from the local CA. If an
-order is due, the host then waits for one of a few child processes. Each order is stored before it starts, so the limits
-hold across leaders.
+An ACME order takes time, can fail and counts against the CA's rate limits, but a host must be served at once. The work
+therefore has two parts. First, a *visit* *settles* the host: it stores the best certificate that is available now, even
+if that is only one from the local CA. Then, if an order is due, the host queues for one of a few child processes. Each
+order is recorded in the store before it starts, so the rate limits apply across leader changes.
 """
 
 from __future__ import annotations
@@ -60,20 +60,23 @@ _log = loggers.get("certificates")
 _HOSTS_PER_WRITE: Final = 32
 _RETRY_MS: Final = 1000
 _FAULT_RETRY_MS: Final = 60_000
-#: Limits how long a step of the clock goes unnoticed.
+#: The longest sleep of the main loop, which limits how long a jump of the clock goes unnoticed.
 _LONGEST_WAIT_S: Final = 30.0
-#: Changes a host's record and the keys before the host is settled. It gets the time of the transaction.
+#: A function that edits a host's ACME record and the issuer's keys before the host is settled. Its third argument is
+#: the Unix time of the transaction.
 _Edit = Callable[[AcmeRecord, IssuerKeys, int], None]
 
 
 class Issuer:
-    """Obtains and renews certificates while this manager leads. It visits only hosts that have changed or are due.
+    """Obtains and renews the certificates of routed hosts while this manager is the leader.
+
+    It looks only at hosts whose routes or settings have changed, or for which a renewal or retry is due.
 
     Args:
         store: the cluster state.
         metrics: counts the orders.
         clock: the time source.
-        directory: the ACME directory of a cluster that names none.
+        directory: the default ACME directory URL, for a cluster that has not configured one.
     """
 
     def __init__(self, store: Store, metrics: ManagerMetrics, clock: Clock, directory: str) -> None:
@@ -83,15 +86,15 @@ class Issuer:
         self._directory = directory
         self.run_order = run_order
         self.dns = DnsOrders(store, clock)
-        #: When to visit each host next.
+        #: The Unix time in milliseconds of each host's next visit.
         self._due: dict[str, int] = {}
-        #: The hosts that wait for their turn to ask the CA, in order, and those that have it.
+        #: The hosts that are queued for a request to the CA, in order, and the hosts whose request is running.
         self._waiting: dict[str, Wanted] = {}
         self._running: dict[str, Wanted] = {}
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Updates hosts' certificates as they become due and starts their ACME orders, until cancelled."""
         self._waiting, self._running = {}, {}
         with self._store.watch(Service, Cluster, IssuerKeys) as watch:
             self._visit_all()
@@ -114,10 +117,14 @@ class Issuer:
                             await self._wake.wait()
 
     async def retry(self, services: Iterable[Service]) -> bool:
-        """Repeats the failed orders of services that a user has deployed. Returns whether there were any."""
+        """Retries the failed certificate orders for the hosts of services that a user has just deployed.
+
+        The backoff is cut short. Returns whether any of the hosts had a failed order.
+        """
         routed = {route.host for service in services for route in claimed_routes(service)}
         if hosts := [host for host in sorted(routed) if self._record(host).error]:
-            with suppress(StoreError, ProposalError):  # the deploy has succeeded, and shows the old error
+            # The deploy itself has succeeded. If this write fails, the deploy merely shows the old error.
+            with suppress(StoreError, ProposalError):
                 await self._write(hosts, lambda record, _keys, now_ms: decisions.retry(record, now_ms))
             self._mark(hosts)
         return bool(hosts)
@@ -158,7 +165,7 @@ class Issuer:
                 _log.debug("certificates.save_failed", reason=error)
                 await asyncio.sleep(_RETRY_MS / 1000)
                 self._mark(hosts)
-            elif len(hosts) > 1:  # one host must not hold up the others
+            elif len(hosts) > 1:  # Retry the hosts one by one, so that one broken host does not block the others.
                 for host in hosts:
                     await self._visit([host])
             else:
@@ -170,7 +177,7 @@ class Issuer:
                 self._plan_next(item, now_ms)
 
     def _plan_next(self, item: HostCertificate, now_ms: int) -> None:
-        """Schedules a host's next visit, and puts it in line if the CA must be asked."""
+        """Schedules the next check of a host's certificate, and queues the host if a request to the ACME CA is due."""
         host = item.id
         wanted = self._wanted(self._store, host, issuer_keys(self._store))
         if wanted is None:
@@ -183,7 +190,7 @@ class Issuer:
             self._waiting[host] = wanted
 
     def _wanted(self, reader: StoreReader, host: str, keys: IssuerKeys) -> Wanted | None:
-        """Returns None for a host without routes."""
+        """Returns how a host's certificate should be obtained, or None if the host has no routes."""
         services = [service for service in reader.find(Service, host=host) if not service.pending_delete]
         if not services:
             return None
@@ -195,7 +202,7 @@ class Issuer:
         zone = zone_of(challenge_name(host), keys.dns_zones)
         settings = hashlib.sha256(f"{directory} {config.acme_email} ".encode() + config.acme_ca_pem)
         settings.update((cluster_of(reader).acme_eab_id + keys.acme_eab_key).encode())
-        if zone:  # a CNAME may lead into any other
+        if zone:  # A change to any zone counts, because a CNAME may lead into another zone.
             settings.update(str(keys.dns_revision).encode())
         owner = min(service.team or first_word(name_of(service)) for service in services)
         orders = sorted(each.started_unix_ms for each in keys.new_orders if each.owner == owner)
@@ -203,7 +210,11 @@ class Issuer:
         return Wanted(None, directory, settings.digest(), owner, orders, zone, team)
 
     async def _write(self, hosts: Collection[str], edit: _Edit | None = None) -> int:
-        """Settles hosts, and copies their statuses to their services in the same transaction. Returns its time."""
+        """Stores the best available certificate for each host, and copies the statuses into the hosts' services.
+
+        All of this happens in one transaction, whose Unix time in milliseconds is returned. `edit`, if given, is
+        applied to each host's ACME record first.
+        """
 
         def write(transaction: Transaction) -> int:
             keys, cluster = copy_of(issuer_keys(transaction)), copy_of(transaction.all(Cluster)[0])
@@ -215,7 +226,7 @@ class Issuer:
             service_ids: set[str] = set()
             for host in hosts:
                 service_ids.update(service.id for service in transaction.find(Service, host=host))
-                # One that has lost its route still shows the certificate.
+                # A service that has lost its route for the host still lists the certificate, and must be updated too.
                 service_ids.update(service.id for service in transaction.find(Service, certificate=host))
             for service_id in sorted(service_ids):
                 _report(transaction, service_id)
@@ -237,7 +248,8 @@ class Issuer:
             decisions.settle(item, wanted, decisions.describe(cluster.local_ca_pem).issuer, sign, now_ms)
         elif stored is None:
             return
-        elif not transaction.find(Service, host=host):  # a service that is being removed is still served
+        # The routes of a service that is being removed are still served.
+        elif not transaction.find(Service, host=host):
             others = sum(each.id != host for each in transaction.find(HostCertificate, kept=True))
             decisions.shelve(item, now_ms, has_room=others < defaults.ACME_KEPT_CERTIFICATES)
             if decisions.kept_until_ms(item.acme) <= now_ms:
@@ -251,7 +263,10 @@ class Issuer:
         return (self._store.get(HostCertificate, host) or HostCertificate()).acme
 
     def _next_in_line(self) -> str:
-        """Returns the most urgent host for which there is room. Orders through DNS are slow, so they have their own."""
+        """Returns the most urgent queued host that the concurrency limits allow to start, or "" if there is none.
+
+        DNS-01 orders are slow, so they have separate limits, in total and for each zone.
+        """
         running = Counter(wanted.zone for wanted in self._running.values())
         is_dns_full = len(self._running) - running[""] >= defaults.DNS_ORDERS_AT_ONCE
 
@@ -263,7 +278,11 @@ class Issuer:
         return min(filter(has_room, self._waiting), key=self._urgency, default="")
 
     def _urgency(self, host: str) -> tuple[int, bool, int]:
-        """Owners share the processes. Then renewals go first, and hosts that keep failing last."""
+        """Returns the sort key of a host that is queued for the ACME CA. The lowest key goes first.
+
+        Owners with the fewest running orders go first, so that owners share the child processes fairly. Next, renewals
+        go before new certificates, and hosts that keep failing go last.
+        """
         record = self._record(host)
         owners_orders = sum(each.owner == self._waiting[host].owner for each in self._running.values())
         return owners_orders, not record.pem, record.failures
@@ -271,7 +290,8 @@ class Issuer:
     async def _work(self, host: str) -> None:
         due_ms = 0
         try:
-            now_ms = await self._write([host])  # its route or the settings may have changed while it waited
+            # The host's routes or the settings may have changed while it was queued.
+            now_ms = await self._write([host])
             item = self._store.get(HostCertificate, host)
             wanted = self._wanted(self._store, host, issuer_keys(self._store))
             if item is not None and wanted is not None:
@@ -295,7 +315,7 @@ class Issuer:
         return partial(Order, host, wanted.directory, *account, eab_id=eab_id, eab_key=keys.acme_eab_key)
 
     def _is_still(self, host: str, wanted: Wanted) -> bool:
-        """Returns whether a host is still to be ordered at the same CA, and through the same zone."""
+        """Returns whether a host's certificate should still be ordered from the CA and DNS zone in `wanted`."""
         now = self._wanted(self._store, host, issuer_keys(self._store))
         return now is not None and (now.directory, now.zone) == (wanted.directory, wanted.zone)
 
@@ -310,7 +330,8 @@ class Issuer:
             decisions.finish_check(record, outcome, now_ms)
 
         outcome = Outcome()
-        await self._write([item.id], note)  # first, so that a full datastore does not make it ask again and again
+        # Record the check first, so that a full datastore cannot make the leader ask the CA again and again.
+        await self._write([item.id], note)
         ask = self.dns.ask_ca if wanted.zone else self.run_order
         outcome = await ask(self._request(item.id, wanted)(check_pem=item.acme.pem.decode()))
         await self._write([item.id], note)
@@ -333,22 +354,23 @@ class Issuer:
 
         def finish(record: AcmeRecord, keys: IssuerKeys, now_ms: int) -> None:
             if outcome.error and not _is_in_progress(record, started_ms):
-                return  # an earlier write has succeeded after all, and a failure must count only once
+                return  # An earlier attempt at this write succeeded after all, and a failure must count only once.
             decisions.finish(record, outcome, wanted.directory, now_ms)
-            if record.settings != wanted.settings:  # they have changed meanwhile, so the back-off does not apply
+            # The settings changed during the order, so the backoff does not apply.
+            if record.settings != wanted.settings:
                 record.settings = b""
             entry = NewOrder(owner=wanted.owner, started_unix_ms=started_ms)
             if is_new and not outcome.is_opened and entry in keys.new_orders:
-                keys.new_orders.remove(entry)  # the CA has not counted it either
+                keys.new_orders.remove(entry)  # The CA has not counted this order either.
             if outcome.is_account_closed and keys.acme_account_key_pem == account_key_pem:
-                keys.acme_account_key_pem = b""  # the next order gets a new account
+                keys.acme_account_key_pem = b""  # The next order then creates a new account.
             if outcome.terms_url and keys.accepted_directory != wanted.directory:
                 keys.accepted_directory = wanted.directory
                 record.terms_url, record.terms_unix_ms = outcome.terms_url, now_ms
 
         started_ms = await self._write([host], begin)
         if not _is_in_progress(self._record(host), started_ms):
-            return  # concurrent orders have reached the owner's limit
+            return  # Concurrent orders have used up the owner's rate limit.
         if wanted.zone:
             is_wanted, on_delay = partial(self._is_still, host, wanted), partial(self._note_delay, host)
             outcome = await self.dns.order(request(uses_dns=True), wanted.team, is_wanted, on_delay)
@@ -365,7 +387,7 @@ class Issuer:
             _log.warning("certificates.order_failed", host=host, reason=outcome.error)
         else:
             _log.info("certificates.issued", host=host, directory=wanted.directory)
-        while True:  # the CA limits duplicates, so a certificate is worth waiting for the datastore
+        while True:  # Retry until the outcome is stored, because the CA rate-limits duplicates of a certificate.
             with suppress(StoreBusy, ProposalError):
                 await self._write([host], finish)
                 return
@@ -373,7 +395,7 @@ class Issuer:
 
 
 def _is_in_progress(record: AcmeRecord, started_ms: int) -> bool:
-    """Returns whether the latest unfinished order is the one that started at this time."""
+    """Returns whether a host's latest unfinished ACME order is the order that started at `started_ms`."""
     return record.unfinished_unix_ms[-1:] == [started_ms]
 
 
@@ -382,7 +404,7 @@ def _is_order_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
 
 
 def _is_check_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
-    """Returns whether to ask the CA when to renew."""
+    """Returns whether it is time to ask the ACME CA again for the suggested renewal time of a host's certificate."""
     record = item.acme
     return (
         decisions.is_renewal(record, wanted.directory)
@@ -391,7 +413,10 @@ def _is_check_due(item: HostCertificate, wanted: Wanted, now_ms: int) -> bool:
 
 
 def _certificate_id(services: Sequence[Service], host: str) -> str:
-    """Returns the secret that a host's routes name, if any. A route that is leaving has the lower priority."""
+    """Returns the ID of the secret with the user's own certificate for a host, or "" if no route names one.
+
+    Routes in current specs take priority over routes that are only kept until a release ends.
+    """
     declared = [
         route for service in services if not service.is_pending_removal for route in service.spec.endpoint.routes
     ]
@@ -402,7 +427,10 @@ def _certificate_id(services: Sequence[Service], host: str) -> str:
 
 
 def _routing(service: StoreObject | None) -> object:
-    """Returns what a service's certificates depend on, for comparisons."""
+    """Returns a comparable summary of the parts of a service that its certificates depend on.
+
+    The result is None for a service without routes.
+    """
     if not isinstance(service, Service) or not claimed_routes(service):
         return None
     return (
@@ -430,7 +458,10 @@ def _serving_nodes(reader: StoreReader) -> tuple[str, ...]:
 
 
 def _create_keys(keys: IssuerKeys, cluster: Cluster, now_ms: int) -> None:
-    """Creates the account's key and the local CA, and replaces a root that would expire before its certificates."""
+    """Creates the ACME account key and the local CA's root if they are missing, in `keys` and `cluster`.
+
+    The root is also replaced if it would expire before a certificate that it signs now.
+    """
     if not keys.acme_account_key_pem:
         keys.acme_account_key_pem = new_key()
         cluster.acme_thumbprint = thumbprint_of(keys.acme_account_key_pem)

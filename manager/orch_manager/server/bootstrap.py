@@ -37,9 +37,10 @@ def read_initial_objects(path: Path) -> StoreChanges:
 
 
 async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
-    """Writes the initial objects unless a cluster exists, so that an interrupted bootstrap can be retried.
+    """Writes a new cluster's initial objects to the store, unless the store already contains a cluster.
 
-    On etcd, this manager may not lead yet, so the write is repeated until it succeeds.
+    This is idempotent, so an interrupted bootstrap can be retried. With etcd, this manager may not be the leader yet,
+    so the write is repeated until it succeeds.
     """
 
     def write(transaction: Transaction) -> bool:

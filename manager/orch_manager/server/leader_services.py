@@ -38,7 +38,7 @@ _log = loggers.get("manager")
 _SETTLE_POLLS: Final = 200
 #: An additional leader-only coroutine that runs until cancelled, such as membership reconciliation.
 LeaderService = Callable[[], Coroutine[Any, Any, None]]
-#: The values of the metric label ``stage`` for control loops that have been renamed since 0.2.0.
+#: The old names of the control loops that were renamed since 0.2.0. The metric label ``stage`` keeps these values.
 _STAGE_LABELS = {
     "error rate analyzer": "request judge",
     "route and port mover": "entrance mover",
@@ -48,7 +48,7 @@ _STAGE_LABELS = {
 
 
 class LeaderServices:
-    """The services that run while this manager is the leader.
+    """Runs the control loops, the dispatcher and the other background tasks of the leader while this manager leads.
 
     Args:
         store: the cluster state.
@@ -80,12 +80,12 @@ class LeaderServices:
         self._crashed = asyncio.Event()
 
     def start(self) -> None:
-        """Starts the services in the background."""
+        """Starts the leader's control loops, dispatcher and other services in a background task."""
         self._task = asyncio.create_task(self.run(), name="leader")
         self._task.add_done_callback(self._on_done)
 
     async def stop(self) -> None:
-        """Stops the services and waits for them, so that a former leader makes no more decisions."""
+        """Cancels the leader's services and waits for them to end, so that a former leader makes no more decisions."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -99,7 +99,7 @@ class LeaderServices:
             await asyncio.sleep(0.001)
 
     async def wait_crashed(self) -> None:
-        """Waits until a service crashes.
+        """Waits until one of the leader's background services crashes, and then raises an error.
 
         Raises:
             Internal: always. A crash is a bug, so the process exits and orchd restarts it.
@@ -113,7 +113,7 @@ class LeaderServices:
         )
 
     async def run(self) -> None:
-        """Runs the services until cancelled or until leadership is lost."""
+        """Runs the control loops, the dispatcher and the other leader services until cancelled or deposed."""
         started_s = self._clock.monotonic_s()
 
         def leader_for_ms() -> int:
@@ -152,7 +152,8 @@ class LeaderServices:
             loops,
             clock=self._clock,
             reconcile_errors=reconcile_errors,
-            # Otherwise the orchestrator fills every step of a large deploy, and no task gets a node until all exist.
+            # Otherwise the orchestrator would use up every step of a large deploy, and no task would get a node until
+            # all tasks exist.
             finishes_first=allocator,
             on_step=self._metrics.step_duration.observe,
             on_backlog=self._registry.distributor.broadcaster.note_backlog,

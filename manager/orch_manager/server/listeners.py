@@ -78,7 +78,7 @@ class Listeners:
             joining_servicers(self._joining)
 
     async def start(self) -> None:
-        """Starts listening.
+        """Starts listening on the manager's TLS port and join port, if configured, and then on its Unix socket.
 
         Raises:
             OrchError: an address or the socket is unusable, or the identity is missing.
@@ -97,7 +97,7 @@ class Listeners:
         _log.info("manager.listening", socket=self._options.socket, address=address or "")
 
     async def close_revoked(self, is_revoked: Callable[[Caller], bool]) -> None:
-        """Closes the TLS connections of revoked callers, until cancelled."""
+        """Keeps closing the TLS connections of callers whose certificates have been revoked, until cancelled."""
         await self._connections.close_revoked(is_revoked)
 
     async def stop(self) -> None:

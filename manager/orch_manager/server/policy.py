@@ -1,4 +1,4 @@
-"""Answers the questions of the authorization interceptor from a manager's store."""
+"""Implements the lookups that the authorisation interceptor needs, such as revocation checks, on a manager's store."""
 # ruff: noqa: D102 - `ServerPolicy` describes the methods
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from orch_rpc.callers import Caller
 
 
 class ManagerPolicy(ServerPolicy):
-    """The policy of a manager's servers."""
+    """The manager's `ServerPolicy`, which checks callers' certificates and team scopes against the cluster state."""
 
     def __init__(self, store: Store, certificates: CertificateCheck, cluster_id: str) -> None:
         self.cluster_id = cluster_id
@@ -50,4 +50,5 @@ class ManagerPolicy(ServerPolicy):
         return find_for_audit(self._store, kind, reference)
 
     async def run_lookups(self, function: Callable[[], None]) -> None:
-        await in_thread(self._store, function)  # a lookup by name may read every service and task
+        # A lookup by name may read every service and task, which is too slow for the event loop.
+        await in_thread(self._store, function)

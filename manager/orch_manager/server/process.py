@@ -115,30 +115,31 @@ class ManagerOptions:
     metrics_address: str = ""
     #: The initial objects of a new cluster, or None for an existing one.
     initial_objects: StoreChanges | None = None
-    #: The TCP address, or None to listen only on the Unix socket.
+    #: The TCP address to listen on, or None to listen only on the Unix socket.
     listen_address: Address | None = None
     #: The address that other nodes and clients connect to.
     advertise_address: Address | None = None
     #: The node certificate, required for all TCP connections.
     identity: IdentitySource | None = None
-    #: The managers to send a join request to.
+    #: The addresses of the existing managers to which this manager sends its request to join.
     join: tuple[Address, ...] = ()
-    #: The key that unlocked the state.
+    #: The autolock key that unlocked the state, or None if the state is not locked.
     unlock_key: bytes | None = None
     #: The Raft transport, or None for a standalone manager.
     transport: GrpcTransport | None = None
-    #: Where to tell orchd about a datastore that cannot be used.
+    #: The file in which the manager tells orchd why its external datastore cannot be used.
     problem_file: Path | None = None
-    #: The datastore's directory, whose contents a migration replaces. A datastore in memory has none.
+    #: The datastore's directory, whose contents a datastore migration replaces. An in-memory datastore has none.
     state_dir: Path = Path("/nonexistent")
     #: The paths of the client certificate and key for etcd with which this node joined, if any.
     client_certificate: tuple[str, str] = ("", "")
-    #: The ACME directory of a cluster that names none. Only the real process passes a public one.
+    #: The default ACME directory URL, for a cluster that has not configured one. Only the real manager process passes a
+    #: public directory.
     acme_directory: str = ACME_OFF
 
 
 class Manager:
-    """A manager with all its components.
+    """A manager process: creates the store, the gRPC services and the leader services, and runs them.
 
     Args:
         options: the configuration.
@@ -279,7 +280,7 @@ class Manager:
         self._stop_metrics: Callable[[], None] | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Serves until `stop` is set.
+        """Starts the store and the manager's servers, and serves until `stop` is set.
 
         Raises:
             StorageError, FatalError: the state cannot be read or written, and the process must exit.
@@ -306,7 +307,10 @@ class Manager:
     # ---- serving -------------------------------------------------------------------------------------
 
     def policy(self) -> ServerPolicy:
-        """Returns what this manager adds to the access table."""
+        """Returns the policy with which the authorisation interceptor checks callers against the cluster state.
+
+        It adds the checks that the static table of method access cannot make, such as for revoked certificates.
+        """
         identity = self._options.identity
         cluster_id = identity.current().cluster_id if identity is not None else ""
         return ManagerPolicy(self.store, self._certificates, cluster_id)
@@ -369,7 +373,9 @@ class Manager:
                 others.append(asyncio.create_task(write_initial_objects(self.store, initial_objects), name="bootstrap"))
             is_external = self.store.datastore.status().external is not None
             if is_external or initial_objects is not None:
-                await wait_for_state(self.store)  # An embedded joiner gets it only once it listens.
+                # A manager that joins an embedded datastore cannot wait here, because it receives the state only once
+                # it listens.
+                await wait_for_state(self.store)
             problems = ProblemFile(self._options.problem_file)
             others.append(asyncio.create_task(problems.follow(self.store.datastore), name="problems"))
             await self._wait_for_leader_services()
@@ -399,12 +405,12 @@ class Manager:
 
     @staticmethod
     async def _wait_for_failure(others: list[asyncio.Task[None]]) -> None:
-        """Waits until one of the tasks fails. Never returns if they all succeed."""
+        """Waits until one of the background tasks fails, and raises its error. Never returns if all succeed."""
         await asyncio.gather(*others)
         await asyncio.Event().wait()
 
     async def _wait_for_leader_services(self) -> None:
-        """Waits for the leader services if this manager is already the leader, as a sole manager is."""
+        """Waits briefly for the leader services to start if this manager already leads, as a sole manager does."""
         status = self.store.datastore.status()
         if is_leader(status):
             await self.leader_services.wait_started()
@@ -448,4 +454,5 @@ class Manager:
                 _log.info("leader.started", term=change.term)
                 self.leader_services.start()
                 self.leader.changed(is_local=True)
-        await self.store.datastore.wait_stopped()  # raises the reason, which decides the exit status
+        # This raises the error that stopped the datastore, which determines the exit status.
+        await self.store.datastore.wait_stopped()

@@ -1,4 +1,8 @@
-"""Keeps a manager that has no state from answering, and tells orchd why its external datastore cannot be used."""
+"""Handles a manager that is not ready to serve.
+
+Calls are rejected while the manager does not have the cluster's state, and orchd is told why an external datastore
+cannot be used.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,10 @@ _REPORT_S: Final = 0.5
 
 
 async def wait_for_state(store: Store) -> bool:
-    """Returns whether the store holds the cluster, after a short wait unless the datastore is known to be unusable."""
+    """Waits briefly for the store to receive the cluster's state, and returns whether it has.
+
+    The wait ends at once if the datastore reports a problem.
+    """
     deadline_s = asyncio.get_running_loop().time() + defaults.LEADER_WAIT_MS / 1000
     while not store.all(Cluster):
         if store.datastore.status().problem is not None or asyncio.get_running_loop().time() > deadline_s:
@@ -38,9 +45,10 @@ async def wait_for_state(store: Store) -> bool:
 
 
 class StateRequired(Interceptor):
-    """The interceptor that fails calls as unavailable while the store is empty, so that callers try another manager.
+    """A gRPC interceptor that fails calls as unavailable while the store is empty.
 
-    An empty store would list nothing and know of no revoked certificate.
+    Callers then try another manager. With an empty store, this manager would return empty lists and would not know
+    which certificates are revoked.
     """
 
     def __init__(self, store: Store) -> None:
@@ -51,10 +59,11 @@ class StateRequired(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Returns the handler that serves the call."""
+        """Returns the call's normal handler, or a handler that rejects the call if the store stays empty."""
         if method_at(str(handler_call_details.method)).without_state or await wait_for_state(self._store):
             return await continuation(handler_call_details)
-        return grpc.stream_unary_rpc_method_handler(self._refuse)  # on the wire, every call is a stream
+        # On the wire every call is a stream, so this handler fits all kinds of method.
+        return grpc.stream_unary_rpc_method_handler(self._refuse)
 
     async def _refuse(self, requests: AsyncIterator[bytes], context: Any) -> bytes:
         await wait_for_first_request(requests)
@@ -66,14 +75,17 @@ class StateRequired(Interceptor):
 
 
 class ProblemFile:
-    """The file from which orchd learns what keeps this manager from working. It exists only while something does."""
+    """A file in which the manager tells orchd why it cannot use its external datastore.
+
+    The file exists only while there is such a problem.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._written: tuple[str, str] | None = None
 
     def report(self, reason: str = "", advice: str = "") -> None:
-        """Records a problem, or that there is none."""
+        """Writes a problem's reason and advice to the file, or deletes the file if `reason` is empty."""
         if self._path is None or (reason, advice) == self._written:
             return
         with contextlib.suppress(OSError):  # The next report tries again.
@@ -84,7 +96,11 @@ class ProblemFile:
             self._written = (reason, advice)
 
     async def follow(self, datastore: Datastore) -> None:
-        """Reports the datastore's problems until cancelled. Without one, it waits for a migration's election."""
+        """Polls the status of an external datastore and keeps the problem file up to date, until cancelled.
+
+        With the embedded datastore there is nothing to poll. The method then waits for the next leadership change,
+        since a migration to an external datastore causes an election.
+        """
         self.report()
         async for _ in datastore.leadership():
             while (status := datastore.status()).external is not None:

@@ -34,30 +34,32 @@ class StartupOptions:
     address: str = ""
     #: The file with the initial objects of a new cluster.
     bootstrap: Path | None = None
-    #: Where the cluster that this manager joins keeps its state.
+    #: The description of the cluster's datastore if this manager joins an existing cluster, or else None.
     join: GetDatastoreResponse | None = None
     #: The paths of a joining manager's client certificate and key for etcd. If empty, those in `join` apply.
     client_certificate: tuple[str, str] = ("", "")
     #: Whether to turn the existing state into a single-manager cluster.
     force_new_cluster: bool = False
-    #: A file that may hold the unlock key. It is deleted after reading.
+    #: A file that may contain the unlock key. It is deleted after reading.
     unlock_key_file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedState:
-    """The result of preparing the state directory."""
+    """The result of `prepare_state`: what the manager needs to open its datastore and, if new, create the cluster."""
 
-    #: Creates the datastore for that directory.
+    #: Creates the datastore for the prepared state directory.
     make_datastore: DatastoreFactory
     #: The initial objects of a new cluster, which are written unless they already exist.
     initial_objects: StoreChanges | None = None
-    #: The key that unlocked the state.
+    #: The autolock key that unlocked the state, or None if the state is not locked.
     unlock_key: bytes | None = None
 
 
 async def prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
-    """Prepares the state directory, resuming an interrupted attempt if necessary.
+    """Prepares a manager's state directory to create, join, recover or resume a cluster.
+
+    An earlier attempt that was interrupted is resumed.
 
     Args:
         options: the settings from orchd.
@@ -80,7 +82,7 @@ def _prepare_state(options: StartupOptions, transport: Transport | None) -> Prep
     elif is_new and options.join is not None:
         unlock_key = _prepare_joiner(directory, options.join, *options.client_certificate)
     elif not is_locked(directory):
-        unlock_key = None  # the state is not locked, so the key is obsolete
+        unlock_key = None  # The state is not locked, so the key is obsolete.
     elif not etcd_directory.is_initialised(directory):
         check_unlock_key(directory, unlock_key or b"")
     if options.force_new_cluster and not is_new:
@@ -90,7 +92,10 @@ def _prepare_state(options: StartupOptions, transport: Transport | None) -> Prep
 
 
 def _prepare_joiner(directory: Path, datastore: GetDatastoreResponse, cert_file: str, key_file: str) -> bytes | None:
-    """Prepares the directory for the cluster's datastore, and returns the key that it is locked with."""
+    """Initialises a joining manager's state directory for the cluster's datastore, either embedded or etcd.
+
+    Returns the autolock key with which the directory was locked, or None.
+    """
     if not datastore.HasField("access"):
         prepare_joiner(directory, datastores.new_raft_id())
         return None
@@ -109,7 +114,10 @@ def _initial_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | 
 
 
 def _unlock_key(file: Path | None) -> bytes | None:
-    """Reads and deletes the unlock key file. Returns None without a valid key, so a locked state stays locked."""
+    """Reads and deletes the file with the autolock key, and returns the key.
+
+    Returns None if the file is missing or the key is malformed, so that a locked state stays locked.
+    """
     if file is None or not file.exists():
         return None
     try:

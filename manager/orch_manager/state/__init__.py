@@ -1,1 +1,1 @@
-"""Reads the stored objects: lookups, and the predicates that the API and the control loops share."""
+"""Lookups, predicates and helpers for the cluster's state, which the API and the control loops share."""

@@ -1,6 +1,6 @@
-"""Autolock: a restarted manager cannot read its state until a user supplies the unlock key.
+"""Manages the key for autolock, with which a restarted manager cannot read its state until a user unlocks it.
 
-The key is stored in the Cluster object, which only managers hold. Each manager encrypts its key file with it, so
+The unlock key is stored in the Cluster object, which only managers have. Each manager encrypts its key file with it, so
 a stolen disk reveals nothing.
 """
 
@@ -31,7 +31,7 @@ _PREFIX: Final = "ORCHKEY-1-"
 
 
 def format_key(key: bytes) -> str:
-    """Formats a key for display. An empty key yields an empty string."""
+    """Returns an unlock key in the `ORCHKEY-1-...` form that users see, or "" for an empty key."""
     return _PREFIX + base64.b32encode(key).decode().rstrip("=").lower() if key else ""
 
 
@@ -61,7 +61,7 @@ def current_key(clusters: list[Cluster]) -> bytes:
 
 
 async def change_key(store: Store, action: UnlockKeyAction.ValueType) -> bytes:
-    """Turns autolock on or off, or rotates the key. Returns the resulting key.
+    """Turns autolock on or off, or rotates the unlock key. Returns the resulting key, or b"" if autolock is off.
 
     Raises:
         InvalidArgument: the request names no action.

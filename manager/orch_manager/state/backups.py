@@ -1,4 +1,4 @@
-"""Reads what the store has about backups."""
+"""Looks up the backup settings and volumes' backup policies, and the volumes that a Volume object stands for."""
 
 from __future__ import annotations
 
@@ -13,25 +13,30 @@ from orch_proto.objects_pb2 import Volume, VolumeCopy
 
 
 def settings_of(reader: StoreReader) -> BackupSettings | None:
-    """Returns the target and the recovery key, if the cluster has a target."""
+    """Returns the cluster's backup settings (target and recovery key), or None if it has no backup target."""
     return next(iter(reader.all(BackupSettings)), None)
 
 
 def policy_of(reader: StoreReader, volume: str) -> BackupPolicy | None:
-    """Returns how a volume is backed up, if it is."""
+    """Returns a volume's backup policy, or None if the volume is not backed up."""
     spec = policies_of(reader, volume)
     return spec.backup if spec.HasField("backup") else None
 
 
 def volumes_of_records(reader: StoreReader, *records: Volume) -> list[str]:
-    """Returns the `volumes_by_record` as one sorted list."""
+    """Returns the sorted names of all existing volumes that the given Volume objects stand for.
+
+    This is the result of `volumes_by_record` as one flat list.
+    """
     return sorted({volume for volumes in volumes_by_record(reader, records).values() for volume in volumes})
 
 
 def volumes_by_record(reader: StoreReader, records: Iterable[Volume]) -> dict[str, list[str]]:
-    """Returns the volumes with a copy that each record's name stands for: its own, or one for each slot.
+    """Maps the name of each Volume object to the existing volumes that it stands for.
 
-    A name with a slot costs a pass over all copies, so pass many records at once.
+    A volume exists if some node has a copy of it. A plain name stands for that one volume, and a name with the slot
+    placeholder stands for one volume per slot. Such names require a pass over all copies, so pass many objects in one
+    call.
     """
     teams = {record.spec.annotations.name: record.team for record in records}
     volumes = {name: [name] if SLOT not in name and reader.find(VolumeCopy, volume=name) else [] for name in teams}

@@ -1,4 +1,4 @@
-"""Finds the copies that are on btrfs or belong there, and those among them that need attention."""
+"""Finds the volume copies that are or should be btrfs subvolumes, and those among them that need attention."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
 
 
 def btrfs_copies(reader: StoreReader) -> list[VolumeCopy]:
-    """Returns the current and lost copies that have to do with btrfs. Other volumes cost nothing."""
+    """Returns the current and lost volume copies that are on btrfs, or whose volume's policies require btrfs.
+
+    The lookups use indexes, so other volumes add no cost.
+    """
     copies = {copy.id: copy for copy in reader.find(VolumeCopy, btrfs=True)}
     for volume in volumes_of_records(reader, *reader.find(Volume, btrfs=True)):
         copies |= {copy.id: copy for copy in copies_of(reader, volume)}
@@ -24,17 +27,23 @@ def btrfs_copies(reader: StoreReader) -> list[VolumeCopy]:
 
 
 def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a usable copy is a subvolume and should be a plain directory, or the reverse."""
+    """Returns whether a volume copy must be converted from a plain directory to a btrfs subvolume, or back.
+
+    The volume's policies determine the right form. Only current, confirmed copies are converted.
+    """
     if not is_usable(copy) or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
         return False
     if copy.is_subvolume and cluster_of(reader).backups_paused_since_unix_ms:
-        return False  # a restored state may be older than the key
-    # The volume of a removed stack has no record. It keeps its form, which the next deploy probably wants again.
+        return False  # The cluster was restored from a backup, which may predate the policy that requires btrfs.
+    # The volume of a removed stack has no Volume object. It keeps its form, which the next deploy probably wants again.
     return bool(records_of(reader, copy.volume))
 
 
 def protection_of(reader: StoreReader, copy: VolumeCopy) -> VolumeProtection:
-    """Returns a copy with what its policies promise. A standby on a removed node is left out."""
+    """Returns a summary of how a volume copy is protected: its standby, its backup, and any pending conversion.
+
+    A standby on a node that has been removed is left out.
+    """
     policies = policies_of(reader, copy.volume)
     found = VolumeProtection(copy=copy, standby_ms=policies.standby_ms, has_backup=policies.HasField("backup"))
     found.needs_conversion = needs_conversion(reader, copy)
@@ -45,10 +54,15 @@ def protection_of(reader: StoreReader, copy: VolumeCopy) -> VolumeProtection:
 
 
 def troubled_volumes(reader: StoreReader, copies: Iterable[VolumeCopy], now_ms: int) -> Iterator[VolumeProtection]:
-    """Yields the `btrfs_copies` that await a conversion, lack a recent standby, or have one and are out of reach."""
+    """Yields the protection summary of each of the given btrfs volume copies that needs attention.
+
+    Such a copy awaits a conversion, lacks a recent standby, or is on a node that is down while it has or should have a
+    standby.
+    """
     for copy in copies:
         found = protection_of(reader, copy)
         is_out_of_reach = not node_is_up(reader.get(Node, copy.node_id))
-        has_or_needs_standby = found.standby_ms or found.copy.standby.snapshot_id  # one outlasts its key in an outage
+        # During an outage, a standby is kept even if the `standby` policy has been removed.
+        has_or_needs_standby = found.standby_ms or found.copy.standby.snapshot_id
         if lacks_protection(found, now_ms) or (has_or_needs_standby and is_out_of_reach):
             yield found

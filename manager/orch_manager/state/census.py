@@ -1,4 +1,4 @@
-"""Counts the tasks of each service. A read counts again only the services that have changed since the last one."""
+"""Caches the task counts of each service. A read recounts only the services that changed since the last read."""
 
 from __future__ import annotations
 
@@ -17,30 +17,35 @@ from orch_proto.objects_pb2 import Node, Service, Task
 
 
 class ServiceCensus(NamedTuple):
-    """The tasks of one service, which may be gone."""
+    """The counts of one service's tasks. The service itself may already have been deleted."""
 
     counts: TaskCounts
-    #: By the name of their observed state.
+    #: The number of tasks in each observed state, by the state's name.
     by_state: Counter[str]
-    #: When the oldest task that waits for a node was created.
+    #: When the oldest task that waits for a node was created, or None if no task waits.
     pending_since_unix_ms: int | None
-    #: Replicas that are not meant to run: a stopped container, or those that have completed and are not restarted.
+    #: The number of replicas that are not meant to run: a stopped container, or replicas that have completed and are
+    #: not restarted.
     at_rest: int
 
 
 class Census:
-    """The counts of one store. Use it in `Store.read_in_thread`, because the first read visits every task."""
+    """A cache of every service's task counts, which is updated incrementally from the store's changes.
+
+    Use it inside `Store.read_in_thread`, because the first read visits every task.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        #: The index, the nodes that were down and the result of the latest read. Threads replace it as a whole.
+        #: The store index, the IDs of the down nodes and the result of the latest read. Threads replace the tuple as a
+        #: whole.
         self._latest: tuple[int, set[str], dict[str, ServiceCensus]] = (-1, set(), {})
 
     def by_service(self) -> Mapping[str, ServiceCensus]:
-        """Returns the census of each service that has tasks, by its ID."""
+        """Returns the up-to-date task counts of each service that has tasks, by service ID."""
         store = self._store
         index, was_down, known = self._latest
-        changes = store.changes_since(min(index, store.index))  # another thread may have seen a later state
+        changes = store.changes_since(min(index, store.index))  # Another thread may have cached a later state.
         nodes_changed = changes is None or any(change.kind is Node for change in changes)
         down = set(down_nodes(store.all(Node))) if nodes_changed else was_down
         if changes is None:
@@ -49,7 +54,7 @@ class Census:
         else:
             changed = {change.service_id for change in changes}
             changed.update(task.service_id for key in down ^ was_down for task in store.find(Task, node_id=key))
-        known = dict(known)  # other threads may still read the earlier result
+        known = dict(known)  # Work on a copy, because other threads may still read the earlier result.
         for service_id in changed:
             known.pop(service_id, None)
             if tasks := store.find(Task, service_id=service_id):
@@ -58,7 +63,7 @@ class Census:
         return known
 
     def by_state(self) -> Counter[str]:
-        """Returns the number of tasks by the name of their observed state."""
+        """Returns how many of the cluster's tasks are in each observed state, by the state's name."""
         total: Counter[str] = Counter()
         for each in self.by_service().values():
             total.update(each.by_state)

@@ -1,4 +1,4 @@
-"""The stored state of standalone containers."""
+"""Helpers for standalone containers in the store: which ports they occupy, and in-place updates of their tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def has_claims(reader: StoreReader, task: Task) -> bool:
-    """Returns whether a task has its ports and fixed addresses. A container has them from its start to its exit."""
+    """Returns whether a task currently occupies its published ports and static IP addresses.
+
+    A service's task does until it has finished. A standalone container does only from its start to its exit.
+    """
     if task_states.is_terminal(task):
         return False
     if not is_standalone(task) or task.status.state >= task_states.STARTING:
@@ -28,7 +31,10 @@ def has_claims(reader: StoreReader, task: Task) -> bool:
 
 
 def is_stopped_container(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service is a container whose ports and fixed addresses are free for others."""
+    """Returns whether a service is a standalone container that is not running.
+
+    The ports and static IP addresses of such a container are free for others to use.
+    """
     if not is_standalone(service):
         return False
     return not any(has_claims(reader, task) for task in reader.find(Task, service_id=service.id))
@@ -37,12 +43,13 @@ def is_stopped_container(reader: StoreReader, service: Service) -> bool:
 def taken_ports(
     reader: StoreReader, stack_id: str = "", wanted: Iterable[PortConfig] = (), replaced: Collection[str] = ()
 ) -> ClusterPorts:
-    """Returns the ports that services and started containers claim, with their IDs as the owners.
+    """Returns the published ports that services and running standalone containers occupy, with the owners' IDs.
 
     Args:
         reader: the cluster state.
-        stack_id: the stack that asks. The ingress ports that can move to it from its own services are left out.
-        wanted: the ports that it asks for.
+        stack_id: the stack that wants to publish ports. Ingress ports that it can take over from its own services do
+            not count as taken.
+        wanted: the ports that the stack wants to publish.
         replaced: the names of the services that the same request changes or prunes.
     """
     taken = ClusterPorts()
@@ -66,14 +73,17 @@ def _ports_given_up(service: Service, replaced: Collection[str]) -> set[HostPort
 
 
 def _take_devices(reader: StoreReader, task: Task) -> str:
-    """Gives the task of a container that is being started its devices. Returns why it cannot have them, if so."""
+    """Assigns the requested devices to the task of a standalone container that is being started.
+
+    Returns why the devices are not available on the task's node, or "" on success or if there is nothing to assign.
+    """
     requests = task.spec.container.device_requests
     if not requests or task.assigned_devices:
         return ""
     if not task_states.should_run(task) or not has_claims(reader, task):
         return ""
     if (node := reader.get(Node, task.node_id)) is None:
-        return ""  # the scheduler does it
+        return ""  # The task has no node yet, so the scheduler assigns the devices.
     others = (other for other in reader.find(Task, node_id=node.id) if not task_states.is_terminal(other))
     taken = (device for other in others for device in other.assigned_devices)
     found, reason = claim(requests, node.description.devices, taken)
@@ -82,10 +92,13 @@ def _take_devices(reader: StoreReader, task: Task) -> str:
 
 
 def update_tasks(transaction: Transaction, container: Service) -> None:
-    """Gives a container's tasks the settings that change without a new run: its name, resources and restart policy.
+    """Copies into a standalone container's tasks the settings that can change without a restart.
+
+    These are the container's name, resources and restart policy. A container that is being started also gets its
+    devices.
 
     Raises:
-        FailedPrecondition: the container is being started, and other tasks have its devices.
+        FailedPrecondition: the container is being started, and other tasks use its devices.
     """
     spec = container.spec.task
     for old in transaction.find(Task, service_id=container.id):
@@ -96,7 +109,9 @@ def update_tasks(transaction: Transaction, container: Service) -> None:
             task.limits_version += 1
         if old.spec.restart != spec.restart:
             task.spec.restart.CopyFrom(spec.restart)
-        if task_states.is_terminal(old):  # for inspect; the allocator changes those of the other tasks
+        # Finished tasks get the new networks so that inspect shows them. The allocator updates the networks of live
+        # tasks.
+        if task_states.is_terminal(old):
             del task.spec.networks[:]
             task.spec.networks.extend(spec.networks)
         task.spec.standalone.always = spec.standalone.always
@@ -110,7 +125,11 @@ def update_tasks(transaction: Transaction, container: Service) -> None:
 
 
 def remove_container(transaction: Transaction, task: Task) -> None:
-    """Removes the container of a finished task. The task stays in its service's history."""
+    """Marks the container of a finished task as removed. The task stays in its service's history.
+
+    Raises:
+        FailedPrecondition: the task has not finished.
+    """
     if task.status.state <= task_states.RUNNING:
         raise FailedPrecondition(f"cannot remove the container of {name_of(task)}", "it is running", "stop it first")
     edited = transaction.edit(Task, task.id)

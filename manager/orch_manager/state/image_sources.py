@@ -1,4 +1,4 @@
-"""Tracks which nodes are trusted to resolve an image name.
+"""Tracks which nodes are trusted to say which image a name refers to.
 
 A compromised worker can report any image under any name and with any timestamp. The only trusted nodes are therefore
 managers, and workers on which a user chose to build, load, import or pull the image.
@@ -24,11 +24,16 @@ _ENTRIES_MAX: Final = 256
 
 
 async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
-    """Records the image names that a user's call authorises a worker to assign."""
+    """Records that a worker is trusted for the image names in a user's build, load, import, commit or pull.
+
+    The entry in `Node.image_sources` is a repository, or stands for all of a team's image names. Automatic builds
+    confer no trust.
+    """
     if call.image_build.is_automatic:
         return
     if call.HasField("image_build") or call.HasField("image_load"):
-        entry = call.team + _ANY  # only the node sees the names
+        # Only the node sees the image names in a build or a load, so it is trusted for all names of the caller's team.
+        entry = call.team + _ANY
     elif call.team:
         entry = call.team + _ANY if call.HasField("image_import") or call.HasField("image_commit") else ""
     else:
@@ -48,7 +53,7 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
 
 
 def is_trusted(teams: TeamsByName, node: Node, reference: str) -> bool:
-    """Returns whether a node may say which image has a name."""
+    """Returns whether a node is trusted to say which image the name `reference` refers to."""
     if node.role == NodeRole.NODE_ROLE_MANAGER:
         return True
     return any(_covers(teams, entry, reference) for entry in node.image_sources)
@@ -63,17 +68,21 @@ def _covers(teams: TeamsByName, entry: str, reference: str) -> bool:
 
 
 def may_be_source(node: Node) -> bool:
-    """Returns whether a node is trusted for any name."""
+    """Returns whether a node is trusted to resolve at least one image name."""
     return node.role == NodeRole.NODE_ROLE_MANAGER or bool(node.image_sources)
 
 
 def sources_first(nodes: Iterable[Node]) -> list[Node]:
-    """Returns the nodes in the order in which to look for an image."""
+    """Sorts nodes for an image lookup, so that the nodes trusted for some image name come first."""
     return sorted(nodes, key=may_be_source, reverse=True)
 
 
 def mark_unconfirmed(teams: TeamsByName, node: Node, reference: str, image: ImageSummary) -> None:
-    """Marks a node's response as unconfirmed and clears its tag time, unless the node is trusted for that name."""
+    """Flags an image that a node has reported as unconfirmed, unless the node is trusted for that image name.
+
+    The tag time of an unconfirmed image is cleared, because the node could have forged it. The node's host name is
+    filled in either way.
+    """
     image.node_hostname = node.description.hostname
     image.unconfirmed = not is_trusted(teams, node, reference)
     if image.unconfirmed:

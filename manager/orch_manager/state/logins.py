@@ -1,4 +1,7 @@
-"""Registry logins. Nodes receive them to pull images, but no spec can refer to one. See decision 13."""
+"""Stores and looks up the registry logins of the cluster, of stacks and of services. See decision 13.
+
+Nodes receive the logins to pull images, but no spec can refer to a login, unlike a secret.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +15,25 @@ from orch_model.images.registries import login_name, registry_of
 from orch_proto.node_pb2 import ImagePullCall, ImagePushCall, ImageResolveCall, RegistryLogin
 from orch_proto.objects_pb2 import Login, Secret, Service, Stack
 
-#: The `Login.owner_id` of the logins that apply wherever a stack or service has none.
+#: The `Login.owner_id` of the cluster-wide logins, which apply wherever a stack or service has no login of its own.
 CLUSTER: Final = "cluster"
 
 
 def login_id(owner_id: str, registry: str) -> str:
-    """Returns the ID of an owner's login for a registry. No secret has such an ID."""
+    """Returns the object ID of an owner's login for a registry. Such an ID never collides with a secret's ID."""
     return f"{owner_id}/{registry}"
 
 
 def find_owner(reader: StoreReader, owner_id: str) -> Stack | Service | None:
-    """Returns the stack or service with this ID, or None for the cluster."""
+    """Returns the stack or service that owns a registry login, or None if the owner is the cluster."""
     return reader.get(Stack, owner_id) or reader.get(Service, owner_id)
 
 
 def login_for(reader: StoreReader, image: str, owner_id: str) -> Login | None:
-    """Returns the owner's login for an image's registry, or else the cluster's. If None, nodes use their own."""
+    """Returns a stack's or service's login for an image's registry, or else the cluster's login for it.
+
+    If the result is None, nodes use their own credentials.
+    """
     registry = registry_of(image)
     return reader.get(Login, login_id(owner_id, registry)) or reader.get(Login, login_id(CLUSTER, registry))
 
@@ -35,7 +41,11 @@ def login_for(reader: StoreReader, image: str, owner_id: str) -> Login | None:
 def credentials_for(
     reader: StoreReader, image: str, *, owner_id: str = CLUSTER, pending: Iterable[RegistryLogin] = ()
 ) -> RegistryLogin | None:
-    """Returns the credentials for an image. The `pending` ones of a request in progress take precedence."""
+    """Returns the registry credentials for pulling an image, or None if there are none.
+
+    The `pending` credentials, which a request in progress is about to store, come first, then the owner's, then the
+    cluster's.
+    """
     for credentials in pending:
         if credentials.registry == registry_of(image):
             return credentials
@@ -44,7 +54,10 @@ def credentials_for(
 
 
 def add_credentials(reader: StoreReader, call: ImagePullCall | ImagePushCall | ImageResolveCall) -> None:
-    """Adds the cluster's credentials to a call, unless the caller has sent its own for that registry."""
+    """Adds the cluster's registry credentials to an image pull, push or resolve call for a node.
+
+    Credentials that the caller has sent for that registry are kept, and those for another registry are removed.
+    """
     if call.login.registry != registry_of(call.reference):
         call.ClearField("login")
         if login := credentials_for(reader, call.reference):
@@ -52,7 +65,7 @@ def add_credentials(reader: StoreReader, call: ImagePullCall | ImagePushCall | I
 
 
 def write_logins(transaction: Transaction, owner_id: str, logins: Iterable[RegistryLogin]) -> None:
-    """Stores logins in place of those that the owner has for the same registries."""
+    """Stores registry logins for a stack, a service or the cluster, replacing its logins for the same registries."""
     for login in logins:
         object_id = login_id(owner_id, login.registry)
         credentials = login.SerializeToString(deterministic=True)
@@ -66,7 +79,7 @@ def write_logins(transaction: Transaction, owner_id: str, logins: Iterable[Regis
 
 
 def as_assigned(reader: StoreReader, login: Login) -> Secret:
-    """Returns a login in the form in which nodes receive it."""
+    """Wraps a registry login in a Secret message, which is the form in which nodes receive it."""
     owner = find_owner(reader, login.owner_id)
     secret = Secret(id=login.id, meta=login.meta, stack_id=owner.id if isinstance(owner, Stack) else "")
     secret.spec.annotations.name = login_name(login.registry, name_of(owner) if owner else "")

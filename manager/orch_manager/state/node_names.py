@@ -1,4 +1,7 @@
-"""Host names are unique in a cluster, because constraints on them decide which node receives a service's secrets."""
+"""Keeps the host names of nodes valid and unique in the cluster.
+
+This matters for security, because placement constraints on host names decide which node receives a service's secrets.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,10 @@ _HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
 
 
 def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> None:
-    """Checks that a node may take a name. Case is ignored, as it is in constraints.
+    """Checks that a host name is valid and cannot be confused with another node's name or ID.
 
-    A node that is down keeps its name: an attacker can wait for a reboot.
+    Case is ignored, as it is in constraints. A node that is down keeps its name, because an attacker could otherwise
+    wait for a reboot to take it.
 
     Raises:
         InvalidArgument: the name is not a valid host name.
@@ -62,6 +66,9 @@ def rename_notice(node: Node, reported: str) -> str:
 
 
 def set_node_message(node: Node, message: str, *, reported_hostname: str = "") -> None:
-    """Sets the status message of an editable node. A `rename_notice` comes with the name that it is about."""
+    """Sets the status message of an editable node.
+
+    If the message is a `rename_notice`, pass the host name that the node reported as `reported_hostname`.
+    """
     node.status.message = message
     node.status.reported_hostname = reported_hostname if _HOST_NAME.fullmatch(reported_hostname) else ""

@@ -1,4 +1,4 @@
-"""Helpers for reading stored objects: the references between them."""
+"""Helpers that follow the references from services and task specs to networks, secrets and configs."""
 
 from collections.abc import Sequence
 
@@ -27,30 +27,33 @@ def find_ingress(reader: StoreReader) -> Network | None:
 
 
 def joined_networks(reader: StoreReader, spec: TaskSpec) -> Sequence[NetworkAttachmentConfig]:
-    """Returns the networks that the tasks of a template join: its own, or the ingress network."""
+    """Returns the networks that tasks with this spec join: those in the spec, or by default the ingress network."""
     ingress = find_ingress(reader) if uses_ingress(spec) else None
     return spec.networks if ingress is None else [NetworkAttachmentConfig(target=ingress.id)]
 
 
 def is_guest(reader: StoreReader, service: Service, network: Network) -> bool:
-    """Returns whether a team's service is on another owner's network, so that its names there are not trusted."""
+    """Returns whether a service is a guest on a network, meaning a team's service on another owner's network.
+
+    A guest's DNS names on that network are not trusted. A service stays a guest after its team has been removed.
+    """
     if service.team:
         return service.team != network.team and not network.spec.ingress
     if service.stack_id and service.stack_id == network.stack_id:
         return False
-    # A guest has no team if its team has been removed.
+    # A service without a team is still a guest if it joined the network for a team that has since been removed.
     stack = reader.get(Stack, service.stack_id)
     name = stack.annotations.name if stack else service.spec.annotations.name
     return any(_has_prefix(name, prefix) for prefix in network.formerly_shared_with)
 
 
 def _has_prefix(name: str, prefix: str) -> bool:
-    """Returns whether a name starts with the words of a prefix, which may itself end with a separator."""
+    """Returns whether a name starts with a prefix at a word boundary. The prefix may itself end with "-" or "_"."""
     return name.startswith(prefix) if prefix.endswith(("-", "_")) else starts_with_team(name, prefix)
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:
-    """Returns the IDs of the networks, secrets and configs that a template uses."""
+    """Returns the IDs of the networks, secrets and configs that a task spec uses."""
     return {
         *(attachment.target for attachment in spec.networks),
         *(secret.secret_id for secret in secret_references(spec.container)),
@@ -59,19 +62,26 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
 
 
 def used_ids(spec: ServiceSpec) -> set[str]:
-    """Like `referenced_ids`, with the secrets of a service's routes."""
+    """Returns the IDs of the networks, secrets and configs that a service spec uses, in its tasks or its routes."""
     return referenced_ids(spec.task) | {use.id for use in route_secrets(spec.endpoint.routes) if use.id}
 
 
 def access_rules_as_routes(service: Service) -> list[Route]:
-    """Returns routes that would declare the access rules in force on a service's hosts."""
+    """Returns one synthetic route for each protected host of a service, with the access rules in force there.
+
+    This lets code that works on routes, such as the search for secrets, handle those access rules too.
+    """
     routes = with_wildcard_served_hosts(service, claimed_routes(service))
     hosts = sorted({route.host for route in routes if route.host in service.protected_hosts})
     return [Route(host=host, access_rules=service.protected_hosts[host].access_rules) for host in hosts]
 
 
 def kept_secret_ids(service: Service) -> set[str]:
-    """Returns the IDs of the secrets that a service needs besides its specs: for kept routes, and for access rules."""
+    """Returns the IDs of the secrets that a service needs although its specs may no longer name them.
+
+    They belong to old routes that the service keeps until a release ends, and to the access rules in force on its
+    hosts.
+    """
     if not service.routes_and_ports and not service.protected_hosts:
         return set()
     return {

@@ -1,4 +1,7 @@
-"""Reads the secret that a route names as its certificate. No message quotes the secret's content."""
+"""Parses and validates a user's own TLS certificate and key, from the secret that a route names.
+
+No error message quotes the secret's content.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ from orch_proto import defaults
 
 _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
 _NO_CERTIFICATE: Final = "has no certificate in PEM format"
-#: A key's kind is checked first. Loading a hostile DSA or Diffie-Hellman key stops all threads, for up to days.
+#: The key algorithms allowed in a chain. They are checked before any key is loaded, because loading a hostile DSA or
+#: Diffie-Hellman key can block all threads for days.
 _CHAIN_KEYS: Final = (
     PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
     PublicKeyAlgorithmOID.RSASSA_PSS,
@@ -29,7 +33,8 @@ _CHAIN_KEYS: Final = (
 )
 _KEY_BLOCK: Final = re.compile(rb"-----BEGIN (?:RSA |EC )?PRIVATE KEY-----([A-Za-z0-9+/=\s]+)-----END")
 _SEQUENCE: Final = rb"\x30(?:[\x00-\x7f]|\x81.|\x82..)"
-#: The library cannot tell the kind of a private key without loading it, but its first bytes do.
+#: The first DER bytes of each supported private key format. The library cannot tell a key's algorithm without loading
+#: the key.
 _KEY_STARTS: Final = (
     rb"\x02\x01\x00\x02",  # PKCS #1
     rb"\x02\x01\x01\x04",  # SEC 1
@@ -39,24 +44,28 @@ _KEY_STARTS: Final = (
 
 
 class OwnCertificate(NamedTuple):
-    """A certificate that a user supplied."""
+    """A validated TLS certificate and key that a user has supplied for a route."""
 
-    #: The chain and then the key, written anew, so that nothing else in the secret reaches HAProxy.
+    #: The chain followed by the key, re-encoded so that nothing else in the secret reaches HAProxy.
     pem: bytes
     leaf: x509.Certificate
 
 
 def read_own_certificate(data: bytes, host: str) -> OwnCertificate:
-    """Returns the certificate for a host in a secret's content. The caller checks its validity period.
+    """Parses and validates the PEM certificate chain and private key for a host in a secret's content.
+
+    The validity period is left for the caller to check.
 
     Raises:
-        ValueError: it cannot be served. The message continues a sentence that starts with the secret's name.
+        ValueError: the certificate cannot be served for the host. The message continues a sentence that starts with the
+            secret's name.
     """
     try:
         chain = x509.load_pem_x509_certificates(data)
     except _UNREADABLE:
         raise ValueError(_NO_CERTIFICATE) from None
-    _check_size(b"".join(item.public_bytes(Encoding.PEM) for item in chain))  # before their keys are loaded
+    # Check the size before any of the chain's keys are loaded.
+    _check_size(b"".join(item.public_bytes(Encoding.PEM) for item in chain))
     try:
         supported = [item for item in chain if item.public_key_algorithm_oid in _CHAIN_KEYS]
         public_keys: list[object] = [item.public_key() for item in supported]
@@ -98,16 +107,16 @@ def _read_key(data: bytes) -> PrivateKeyTypes:
     if der and not any(re.match(_SEQUENCE + start, der, re.DOTALL) for start in _KEY_STARTS):
         raise ValueError("has a key that is neither RSA nor ECDSA")
     try:
-        # Validating a hostile RSA key can take minutes.
+        # The library's validation is skipped, because it can take minutes for a hostile RSA key.
         return load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
     except _UNREADABLE:
         raise ValueError("has no private key in PEM format without a passphrase") from None
 
 
 def _is_weak(certificate: x509.Certificate) -> bool:
-    """Returns whether HAProxy would refuse a certificate, as OpenSSL's security level 2 demands."""
+    """Returns whether a certificate's key or signature is too weak for HAProxy, at OpenSSL's security level 2."""
     key, digest = certificate.public_key(), certificate.signature_hash_algorithm
-    # That level allows P-224, but no browser does, and its compressed points are slow to load.
+    # Level 2 allows P-224, but no browser does, and its compressed points are slow to load.
     least_bits = 256 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
     # A root's signature does not matter. The subject is read last, because a long common name causes a warning.
     has_weak_signature = digest is not None and digest.digest_size < 28 and certificate.issuer != certificate.subject
@@ -115,10 +124,13 @@ def _is_weak(certificate: x509.Certificate) -> bool:
 
 
 def _is_consistent(key: rsa.RSAPrivateKey) -> bool:
-    """Checks what is cheap to check. The private numbers decide how long a handshake blocks the proxy."""
+    """Returns whether the numbers in an RSA private key are consistent and of normal size, using only cheap checks.
+
+    The private numbers determine how long a TLS handshake blocks the proxy, so a crafted key could stall it.
+    """
     private = key.private_numbers()
     public = private.public_numbers
-    p, q, d = private.p, private.q, private.d  # as in RFC 8017, section 3.2
+    p, q, d = private.p, private.q, private.d  # The names are those of RFC 8017, section 3.2.
     if not all(1 < factor.bit_length() <= key.key_size // 2 + 64 for factor in (p, q)):
         return False
     if p * q != public.n or d >= public.n:
@@ -129,7 +141,10 @@ def _is_consistent(key: rsa.RSAPrivateKey) -> bool:
 
 
 def _names(certificate: x509.Certificate) -> list[str]:
-    """Returns the subject alternative names. Browsers ignore the common name."""
+    """Returns the DNS names among a certificate's subject alternative names, in lower case.
+
+    The common name is left out, because browsers ignore it.
+    """
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):

@@ -1,7 +1,7 @@
-"""Who owns an object: a team, or the administrators. See decision 95.
+"""Determines who owns an object: a team, or the administrators. See decision 95.
 
-The owner is stored when the object is created. A member of a stack gets the stack's owner, and any other object that
-of its name. Only `orch_manager.teams` changes an owner afterwards.
+The owner is stored when the object is created. An object in a stack gets the stack's owner, and any other object gets
+the owner that its name implies. Only `orch_manager.teams` changes an owner afterwards.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpe
 
 #: The objects that a team can own.
 Owned = Stack | Service | Task | Network | Secret | Config | Volume
-#: The kind of object that each spec of a team describes.
+#: The kind of stored object for each type of spec that a team can own.
 OWNED_KINDS: Final[Mapping[type, Kind]] = {
     ServiceSpec: Service,
     NetworkSpec: Network,
@@ -29,46 +29,56 @@ OWNED_KINDS: Final[Mapping[type, Kind]] = {
 
 
 def all_teams(reader: StoreReader) -> TeamsByName:
-    """Returns the cluster's teams."""
+    """Returns the cluster's teams, by name."""
     return cluster_of(reader).teams
 
 
 def team_of(reader: StoreReader, owner: str) -> Team:
-    """Returns an owner's permissions and quota. For the administrators, the result has no quota or constraint."""
+    """Returns the Team object with an owner's permissions and quota.
+
+    For the administrators, the result is an empty Team, without a quota or constraints.
+    """
     return all_teams(reader).get(owner) or Team(name=owner)
 
 
 def owner_of(item: StoreObject) -> str:
-    """Returns the owner of a stored object."""
+    """Returns the name of the team that owns a stored object, or `ADMINISTRATORS`."""
     return item.team if isinstance(item, Owned) else ADMINISTRATORS
 
 
 def owner_by_name(reader: StoreReader, kind: Kind, name: str) -> str:
-    """Returns the owner of the object with a name or, if there is none, who would own a new one outside a stack."""
+    """Returns the team that owns the object with this kind and name, or `ADMINISTRATORS`.
+
+    If there is no such object, the result is who would own a new object with that name outside a stack.
+    """
     if found := reader.find(kind, name=name):
         return owner_of(found[0])
     team = team_with_name(all_teams(reader), name)
-    # A team needs its default network, even if the administrators have kept the stack that has the team's name.
+    # A team always owns its default network, even if the administrators have kept the stack that has the team's name.
     if team is not None and kind is Network and name == default_network_name(team.name):
         return team.name
     return name_owner(all_teams(reader), name)
 
 
 def owner_of_new(reader: StoreReader, kind: Kind, spec: Any) -> str:
-    """Returns who will own an object that is created on its own, rather than by a deploy."""
+    """Returns the team that will own an object which is created on its own, rather than by a deploy.
+
+    A container that is modelled on a service gets that service's owner. Otherwise the stack in the object's label
+    decides, or else the object's name.
+    """
     if kind is Service and (model := reader.get(Service, spec.task.standalone.like_service_id)):
         return model.team
-    # A volume's data may exist without a record, so its label must not decide.
+    # A volume's data may already exist without a Volume object, so a label must not decide who owns it.
     if kind is not Volume and (stack := stack_label(spec)):
         return owner_by_name(reader, Stack, stack)
     return owner_by_name(reader, kind, spec.annotations.name)
 
 
 def stack_label(spec: Any) -> str:
-    """Returns the stack that a spec's label names, or an empty string."""
+    """Returns the stack name in a spec's namespace label, or an empty string if it has no such label."""
     return str(spec.annotations.labels.get(NAMESPACE_LABEL, ""))
 
 
 def may_join(team: Team, network: Network) -> bool:
-    """Returns whether a network is a team's own or is shared with it."""
+    """Returns whether a team may attach to a network, because the team owns it or it is shared with the team."""
     return network.team == team.name or network.spec.annotations.name in team.networks

@@ -15,22 +15,26 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def target_service(reader: StoreReader, spec: ServiceSpec) -> Service | None:
-    """Returns a sidecar's target. A service of another stack that has taken its name does not count."""
+    """Returns the service whose network namespace a sidecar joins, or None if there is no such service.
+
+    A service in another stack that has taken the target's name does not count.
+    """
     name, stack = sidecar_target(spec.task), spec.annotations.labels.get(NAMESPACE_LABEL)
     found = reader.find(Service, name=name) if name else ()
     return next((item for item in found if item.spec.annotations.labels.get(NAMESPACE_LABEL) == stack), None)
 
 
 def sidecars(reader: StoreReader, spec: ServiceSpec) -> list[Service]:
-    """Returns the services that name this one as their target."""
+    """Returns the sidecars that directly join the network namespace of the service with this spec, sorted by name."""
     found = reader.find(Service, sidecar_target=(spec.annotations.labels.get(NAMESPACE_LABEL), spec.annotations.name))
     return sorted(found, key=lambda item: item.spec.annotations.name)
 
 
 def pod_services(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the services of a service's pod, each sidecar after its target. Without a pod, that is the service alone.
+    """Returns all services of the pod that a service belongs to, with each sidecar after its target.
 
-    The service replaces the stored one of its name, so it may have a spec that is yet to be written.
+    A service outside a pod is returned alone. The given service is used instead of the stored service with its name, so
+    it may have a spec that is not written yet.
     """
     chain = {service.spec.annotations.name: service}
     target = target_service(reader, service.spec)
@@ -38,13 +42,17 @@ def pod_services(reader: StoreReader, service: Service) -> list[Service]:
         chain[target.spec.annotations.name] = target
         target = target_service(reader, target.spec)
     members = [*reversed(chain.values())]
-    for member in members:  # the list grows, so sidecars of sidecars are found too
+    for member in members:  # The list grows during the loop, so sidecars of sidecars are found too.
         members += [item for item in sidecars(reader, member.spec) if item.spec.annotations.name not in chain]
     return members
 
 
 def member_examples(reader: StoreReader, task: Task) -> Iterator[Task]:
-    """Yields a task for each service of a task's pod. They have no ID if that task has none."""
+    """Yields a hypothetical new task for each service of a task's pod, in the same slot.
+
+    These tasks are not stored, and show what the pod's members would need. Their IDs are derived from the given task's
+    ID, and are empty if it has none.
+    """
     service = reader.get(Service, task.service_id)
     if service is None:
         return
@@ -53,9 +61,10 @@ def member_examples(reader: StoreReader, task: Task) -> Iterator[Task]:
 
 
 def running_members(reader: StoreReader, main: Service) -> list[Service]:
-    """Returns the services of a pod, like `pod_services`.
+    """Returns the services of a main service's pod, including sidecars that have moved on during a release.
 
-    A main service pending removal also keeps the sidecars that its replacement has taken over.
+    This extends `pod_services`: a main service that is pending removal also keeps the sidecars that its replacement has
+    taken over.
     """
     members = pod_services(reader, main)
     if not any(each.is_pending_removal for each in members):
@@ -69,7 +78,10 @@ def running_members(reader: StoreReader, main: Service) -> list[Service]:
 
 
 def main_task_of(reader: StoreReader, task: Task) -> Task:
-    """Returns the task that has the network namespace and the addresses which a task uses."""
+    """Returns the main task of a task's pod, which owns the network namespace and the addresses.
+
+    For a task that is not a sidecar, that is the task itself.
+    """
     seen = {task.id}
     while task.target_task_id not in seen and (target := reader.get(Task, task.target_task_id)):
         seen.add(target.id)
@@ -78,7 +90,7 @@ def main_task_of(reader: StoreReader, task: Task) -> Task:
 
 
 def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
-    """Returns the main task, and after it the unfinished tasks that share its network namespace."""
+    """Returns the tasks of a task's pod: the main task, then the unfinished sidecars in its network namespace."""
     main = main_task_of(reader, task)
     service = reader.get(Service, main.service_id)
     if service is None:
@@ -92,9 +104,10 @@ def pod_tasks(reader: StoreReader, task: Task) -> list[Task]:
 
 
 def is_open(task: Task) -> bool:
-    """Returns whether sidecars may join a task.
+    """Returns whether sidecars may join a task's network namespace.
 
-    An earlier revision of their target may have used the node's network.
+    The task must be meant to run, be unfinished, and not use the host network, as an earlier revision of its service
+    may have done.
     """
     is_live = task_states.should_run(task) and not task_states.is_terminal(task)
     return is_live and task.spec.container.namespaces.network != HOST

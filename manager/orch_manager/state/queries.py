@@ -1,4 +1,4 @@
-"""Names objects, selects them by filters, and redacts them for clients."""
+"""Helpers for the API's queries: objects' display names, list filters, and redaction for clients."""
 
 from __future__ import annotations
 
@@ -94,7 +94,10 @@ def _summarize(root: RootCa) -> None:
 
 
 def redacted(item: StoreObject) -> Object:
-    """Returns a copy of an object without secret data, keys, tokens, passwords, users, teams or other teams' names."""
+    """Returns a copy of a stored object that is safe to send to a client, wrapped in an `Object` message.
+
+    The copy has no secret data, keys, tokens, passwords, users, teams or names that belong to other teams.
+    """
     view = item
     if isinstance(item, Secret):
         view = copy_of(item)
@@ -137,7 +140,7 @@ def redacted(item: StoreObject) -> Object:
 # ---- filters -----------------------------------------------------------------------------------------
 
 Predicate = Callable[[StoreObject], bool]
-#: The filters that take true or false, and their fields.
+#: The filters that take true or false, each with the field that it tests.
 _FLAGS: Final = {"removing": "pending_delete", RECONCILE_ERROR_FILTER: "reconcile_error"}
 
 
@@ -178,12 +181,15 @@ def _prefixes(object_id: str) -> set[str]:
 
 
 def _selectors(reader: StoreReader, key: str, item: StoreObject) -> set[str]:  # noqa: PLR0911 - one return per key
-    """Returns the values of a filter that select an object. A watch then costs the same however many it has."""
+    """Returns every value of the filter `key` that would select an object, such as all prefixes of its ID.
+
+    Matching is then a set intersection, so a watch costs the same however many filter values it has.
+    """
     if key == "id":
         return _prefixes(item.id)
     if key == "stack":
         stack_id = item.id if isinstance(item, Stack) else getattr(item, "stack_id", "")
-        # A name that is another stack's ID means that stack.
+        # If this stack's name is also another stack's ID, the value selects that other stack.
         return {name for name in _stack_names(reader, item) if name == stack_id or reader.get(Stack, name) is None}
     if key == "service":
         return _service_names(reader, item) if isinstance(item, Service | Task) else set()
@@ -205,7 +211,8 @@ def _selectors(reader: StoreReader, key: str, item: StoreObject) -> set[str]:  #
 def _service_names(reader: StoreReader, item: Service | Task) -> set[str]:
     service_id, name = (item.id, name_of(item)) if isinstance(item, Service) else (item.service_id, item.service_name)
     names = _prefixes(service_id)
-    if reader.get(Service, name) is None:  # a name that is another service's ID means that service
+    # If the name is also another service's ID, the value selects that other service.
+    if reader.get(Service, name) is None:
         names.add(name)
     return names
 
@@ -225,9 +232,9 @@ def _matches(reader: StoreReader, key: str, values: set[str], item: StoreObject)
     return not values.isdisjoint(_selectors(reader, key, item))
 
 
-#: The filters whose values are tried one by one.
+#: The filters whose values must be tested one by one, instead of by a set intersection.
 _SEARCHES: Final = ("name", "label", "node.label")
-#: The filters that also select the services that store containers.
+#: The filters that can also select standalone containers, which are stored as services.
 _CONTAINER_FILTERS: Final = ("service", RECONCILE_ERROR_FILTER)
 _KEYS: Final = (
     "id", "name", "label", "node.label", "stack", "service", "node", "desired-state", "mode", "role",
@@ -249,13 +256,16 @@ def _values_by_key(filters: Iterable[Filter]) -> dict[str, set[str]]:
 
 
 def candidates(reader: StoreReader, kind: Kind, filters: Iterable[Filter]) -> list[Any]:
-    """Returns the objects to try the `predicate` on. Where an index serves a filter, they are few more than match."""
+    """Returns the objects that might match the filters, which the caller must still test with `predicate`.
+
+    If an index covers one of the filters, the result is not much larger than the set of matches.
+    """
     desired = _values_by_key(filters)
     id_filters = ("id", "service") if kind is Service else ("id",)
     for key in id_filters:
         if key in desired:
             found = [reader.get(kind, value) for value in desired[key]]
-            if all(found):  # any other value may be a name or the start of an ID
+            if all(found):  # A value that is not a full ID may be a name or an ID prefix, which requires a scan.
                 return found
     if kind is Service and desired.keys().isdisjoint(_CONTAINER_FILTERS):
         return services(reader)
@@ -279,7 +289,10 @@ def _task_candidates(reader: StoreReader, desired: Mapping[str, set[str]]) -> li
 
 
 def _owner_ids(reader: StoreReader, kind: Kind, values: set[str]) -> set[str] | None:
-    """Returns the IDs of the services or nodes that a filter means, or None if it may mean one that is gone."""
+    """Resolves the values of a service or node filter (IDs, ID prefixes or names) to object IDs.
+
+    Returns None if a value matches nothing, because it may refer to a deleted service or node whose tasks still exist.
+    """
     ids = {value for value in values if reader.get(kind, value)}
     if others := values - ids:
         known: set[str] = set()
@@ -294,9 +307,10 @@ def _owner_ids(reader: StoreReader, kind: Kind, values: set[str]) -> set[str] | 
 
 
 def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
-    """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
+    """Returns a function that tests whether an object matches list filters.
 
-    The service that stores a standalone container matches only if one of the `_CONTAINER_FILTERS` selects it.
+    The values of one key are ORed, and different keys are ANDed. A standalone container, which is stored as a service,
+    matches only if one of the `_CONTAINER_FILTERS` is given.
 
     Raises:
         InvalidArgument: a key is unknown, or there are too many names and labels.

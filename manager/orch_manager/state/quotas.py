@@ -26,12 +26,12 @@ class Usage:
 
 
 def has_memory_quota(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a quota limits the memory of a service."""
+    """Returns whether a service belongs to a team that has a memory quota."""
     return bool(service.team) and team_of(reader, service.team).HasField("memory_bytes")
 
 
 def charged_memory_bytes(spec: TaskSpec) -> int:
-    """Returns the memory that is charged for one task."""
+    """Returns the memory that one task counts towards a quota: the larger of its limit and its reservation."""
     return max(spec.resources.limits.memory_bytes, spec.resources.reservations.memory_bytes, 0)
 
 
@@ -41,7 +41,10 @@ def lacks_memory_limit(team: Team, spec: TaskSpec) -> bool:
 
 
 def exceeded_reason(team: Team, before: Usage, after: Usage) -> str:
-    """Describes the limit that a change exceeds, or returns "". Changes that do not increase usage always pass."""
+    """Returns a message about the team quota that a change in usage would exceed, or "" if it fits.
+
+    A change that does not increase the usage always passes, even above the quota.
+    """
     if team.HasField("tasks") and after.tasks > max(team.tasks, before.tasks):
         return f"the quota of team {team.name} allows {team.tasks} tasks, and {after.tasks} are needed"
     if team.HasField("memory_bytes") and after.memory_bytes > max(team.memory_bytes, before.memory_bytes):

@@ -1,10 +1,11 @@
-"""Confines an unexpected exception on the leader to the object that caused it.
+"""Isolates unexpected exceptions in the leader's control loops, so that one bad object does not block the others.
 
 See "Reconcile errors" in docs/internals/manager.md.
 
-Code that works through many objects wraps the work on each one in `attempt` if it writes, or else in `tolerate`. A
-failure marks the object, or a task's service. After a failed `attempt`, the runner discards the whole step and repeats
-it without that work. Outside `ReconcileErrors.active`, as in a plan, both functions simply call the work.
+Code that works through many objects wraps the work on each object in `attempt` if it writes, or else in `tolerate`. A
+failure *marks* the object, or a task's service, by setting its `reconcile_error` field, and the work is retried with
+backoff. After a failed `attempt`, the runner discards the whole step and repeats it without that work. Outside
+`ReconcileErrors.active`, as in a dry run, both functions simply call the work.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _Result = TypeVar("_Result")
 #: The kinds that have the field `reconcile_error`.
 _MARKED_KINDS: Final = (Cluster, Node, Stack, Service, Network)
 _MESSAGE_CHARACTERS: Final = 200
-#: A stage, such as "scheduler", and the object that it works on. None stands for all the work of the stage.
+#: A unit of work: a stage, such as "scheduler", and the object that it works on. None stands for all work of the stage.
 Work = tuple[str, StoreObject | None]
 
 
@@ -38,7 +39,7 @@ class _Entry:
     marked: Any
     reason: str = ""
     failures: int = 0
-    #: When to retry or, during a retry, when to count it as a success. On the monotonic clock.
+    #: The monotonic time at which to retry or, during a retry, at which to count the retry as a success.
     due_s: float = 0.0
     is_retrying: bool = False
     #: The keys of the work that is skipped until the next retry.
@@ -46,7 +47,7 @@ class _Entry:
 
 
 class ReconcileErrors:
-    """The objects that this leader has failed to process.
+    """Tracks the objects on which the leader's control loops have raised exceptions, and retries them with backoff.
 
     Args:
         store: the committed state.
@@ -58,11 +59,11 @@ class ReconcileErrors:
         self._clock = clock
         self._entries: dict[tuple[Kind, str], _Entry] = {}
         self._skipped: set[tuple[object, ...]] = set()
-        #: The objects whose stored marks may be out of date.
+        #: The (kind, ID) of the objects whose stored `reconcile_error` field may be out of date.
         self._unwritten: set[tuple[Kind, str]] = set()
         #: The work in progress.
         self.work: Work = ("", None)
-        #: Whether the current step must be discarded.
+        #: Whether work that writes has failed, so that the current step's transaction must be discarded.
         self.has_failed_writes = False
         #: Called with the stage after each new failure.
         self.on_failure: Callable[[str], None] = lambda _stage: None
@@ -70,7 +71,10 @@ class ReconcileErrors:
         self.on_retry: Callable[[], None] = lambda: None
 
     def load(self) -> None:
-        """Starts a term by retrying the objects that earlier leaders have marked."""
+        """Loads the reconcile errors that earlier leaders have stored, and begins to retry those objects.
+
+        Call this when this manager becomes the leader.
+        """
         self._entries = {
             (type(item), item.id): _Entry(item, item.reconcile_error)
             for item in objects_with_reconcile_error(self._store)
@@ -81,7 +85,7 @@ class ReconcileErrors:
 
     @contextmanager
     def active(self, stage: str) -> Iterator[None]:
-        """Records the failures of `attempt` and `tolerate` in the block as those of a stage."""
+        """Returns a context in which `attempt` and `tolerate` catch exceptions and record them here, under `stage`."""
         token = _active.set(self)
         self.work = (stage, None)
         try:
@@ -90,22 +94,25 @@ class ReconcileErrors:
             _active.reset(token)
 
     def is_skipped(self, work: Work) -> bool:
-        """Returns whether work has failed and is waiting for its retry."""
+        """Returns whether a control loop's work on an object must be skipped, because it failed and awaits a retry."""
         return bool(self._skipped) and _key(work) in self._skipped
 
     def skip(self, work: Work, error: Exception) -> None:
-        """Records that work which writes has failed."""
+        """Records that a control loop's work on an object failed while writing, and skips it until its retry.
+
+        The current step is flagged to be discarded, because its transaction may contain partial writes.
+        """
         self.record(work, error).skipped.add(_key(work))
         self._skipped.add(_key(work))
         self.has_failed_writes = True
 
     def record(self, work: Work, error: Exception) -> _Entry:
-        """Marks the object of work that has failed, and schedules a retry."""
+        """Records a control loop's exception against the object that caused it, and schedules a retry with backoff."""
         stage, item = work
         marked = self._object_to_mark(item)
         key = (type(marked), marked.id)
         entry = self._entries.setdefault(key, _Entry(marked, is_retrying=True))
-        if entry.is_retrying:  # further failures before the next retry do not lengthen the delay
+        if entry.is_retrying:  # Further failures before the next retry do not lengthen the backoff.
             # Retries happen at multiples of the delay, so that many errors share one rebuild of the loops' caches.
             delay_s = min(defaults.RECONCILE_RETRY_MS << entry.failures, defaults.RECONCILE_RETRY_MAX_MS) / 1000
             entry.due_s = (self._clock.monotonic_s() // delay_s + 1) * delay_s
@@ -120,7 +127,7 @@ class ReconcileErrors:
         return entry
 
     def tolerate(self, stage: str, item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
-        """Returns the result of work that writes nothing, or marks `item` and returns None if it raises."""
+        """Calls read-only `work` and returns its result, or records its exception against `item` and returns None."""
         try:
             return work(*arguments)
         except Exception as error:
@@ -137,14 +144,16 @@ class ReconcileErrors:
 
     @property
     def due_s(self) -> float | None:
-        """When `review` next has something to do, on the monotonic clock."""
+        """The monotonic time at which `review` must next run for a retry, or None if no object has an error."""
         return min((entry.due_s for entry in self._entries.values()), default=None)
 
     def review(self, *, is_idle: bool) -> bool:
-        """Retries the errors that are due or whose object was updated, and forgets those whose retry has succeeded.
+        """Starts the retries of failed objects that are due, and clears the errors of objects that have recovered.
+
+        An object whose spec was updated is retried at once.
 
         Args:
-            is_idle: whether the loops have done all their work, including that of earlier retries.
+            is_idle: whether the control loops have done all their work, including that of earlier retries.
 
         Returns:
             Whether a retry has begun. The loops must then queue all their work again.
@@ -154,11 +163,11 @@ class ReconcileErrors:
             kind, object_id = key
             current = self._store.get(kind, object_id)
             is_due = entry.due_s <= self._clock.monotonic_s()
-            if current is not None and _was_updated(entry.marked, current):  # that may have removed the cause
+            if current is not None and _was_updated(entry.marked, current):  # The update may have removed the cause.
                 entry.failures = 0
                 entry.is_retrying = False
                 is_due = True
-            is_gone = current is None and kind is not Cluster  # a stage can fail before the cluster is created
+            is_gone = current is None and kind is not Cluster  # A stage can fail before the Cluster object is created.
             has_recovered = entry.is_retrying and is_due and is_idle
             if is_gone or has_recovered:
                 self._skipped -= self._entries.pop(key).skipped
@@ -179,16 +188,19 @@ class ReconcileErrors:
         entry.due_s = self._clock.monotonic_s() + defaults.RECONCILE_RETRY_MS / 1000
 
     def take_unwritten(self) -> list[tuple[Kind, str]]:
-        """Returns the objects that need `write_mark`."""
+        """Returns and clears the (kind, ID) of the objects whose `reconcile_error` field `write_mark` must update."""
         keys, self._unwritten = sorted(self._unwritten, key=lambda key: key[1]), set()
         return [key for key in keys if key[0] in _MARKED_KINDS]
 
     def write_later(self, key: tuple[Kind, str]) -> None:
-        """Keeps an object for the next `take_unwritten`, because its write has failed."""
+        """Queues an object again for `take_unwritten`, because the write of its `reconcile_error` field failed."""
         self._unwritten.add(key)
 
     def write_mark(self, transaction: Transaction, key: tuple[Kind, str]) -> None:
-        """Stores or clears an object's mark. A service that fails even during its removal is deleted instead."""
+        """Sets or clears an object's stored `reconcile_error` field, to match the errors that are being tracked.
+
+        A service that fails even while it is being removed is deleted instead, together with its tasks.
+        """
         item: Any = transaction.get(*key)
         entry = self._entries.get(key)
         if item is None or (entry is not None and _was_updated(entry.marked, item)):
@@ -209,7 +221,11 @@ _active: ContextVar[ReconcileErrors | None] = ContextVar("orch-reconcile-errors"
 
 
 def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
-    """Returns the result of work that writes on behalf of `item`, or None if it fails or is waiting for a retry."""
+    """Calls `work`, which writes on behalf of `item`, and confines any exception to that object.
+
+    Returns the work's result, or None if it raises or is skipped until a retry. After an exception, the error is
+    recorded against `item`, and the control loops discard the current step.
+    """
     errors = _active.get()
     if errors is None:
         return work(*arguments)
@@ -226,7 +242,10 @@ def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: 
 
 
 def tolerate(item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
-    """Returns the result of work that only reads `item`, or None if it fails."""
+    """Calls `work`, which only reads `item`, and confines any exception to that object.
+
+    Returns the work's result, or None if it raises, in which case the error is recorded against `item`.
+    """
     errors = _active.get()
     if errors is None:
         return work(*arguments)
@@ -235,13 +254,16 @@ def tolerate(item: StoreObject, work: Callable[..., _Result], *arguments: Any) -
 
 
 def replay(observe: Callable[..., None], items: Iterable[StoreObject]) -> None:
-    """Shows stored objects to a control loop as if they were new."""
+    """Passes existing objects to a control loop's `observe` method as if they had just been created.
+
+    An exception is recorded as that object's reconcile error, and the remaining objects are still passed.
+    """
     for item in items:
         tolerate(item, observe, type(item), item.id, None, item)
 
 
 def objects_with_reconcile_error(reader: StoreReader) -> list[Cluster | Node | Stack | Service | Network]:
-    """Returns the objects that have a stored mark."""
+    """Returns the stored objects whose `reconcile_error` field is set."""
     items: list[Any] = [item for kind in _MARKED_KINDS for item in reader.all(kind)]
     return [item for item in items if item.reconcile_error]
 
@@ -249,7 +271,8 @@ def objects_with_reconcile_error(reader: StoreReader) -> list[Cluster | Node | S
 def _key(work: Work) -> tuple[object, ...]:
     stage, item = work
     if isinstance(item, Task):
-        # A repeated step gives new tasks other IDs. Tasks of other revisions go ahead, so that an update can succeed.
+        # Tasks are keyed by service and revision, because a repeated step gives new tasks different IDs. Tasks of other
+        # revisions are not skipped, so that an update can succeed.
         return stage, item.service_id, item.spec_version
     return stage, item.id if item else None
 

@@ -1,4 +1,7 @@
-"""How the requests of troubled routes have ended, by cause. Nothing is kept about a route without errors."""
+"""Collects the outcomes of requests to failing routes, by node and by cause, for the route health checker.
+
+Nothing is kept for a service whose routes have no trouble, unless the checker is watching it.
+"""
 
 from __future__ import annotations
 
@@ -17,36 +20,40 @@ HostAndPath = tuple[str, str]
 
 @dataclass(slots=True)
 class Results:
-    """The requests of one route in some period. The proxy's own redirects say nothing, and are left out."""
+    """The successes and errors of one route's requests in some period.
+
+    Redirects that the proxy answers itself are left out, because they say nothing about the service's health.
+    """
 
     successes_by_node: Counter[str] = field(default_factory=Counter)
     errors_by_node: Counter[str] = field(default_factory=Counter)
-    #: The errors of requests for which no task accepted a connection.
+    #: The number of requests for which no task accepted a connection, by ingress node.
     unconnected_by_node: Counter[str] = field(default_factory=Counter)
     errors_by_cause: Counter[FailingRoute.Cause.ValueType] = field(default_factory=Counter)
-    #: The highest and the lowest `spec_version` are enough to tell the new revision from the stable one.
+    #: The `spec_version` of the revisions with errors. Only the highest and the lowest are kept, which is enough to
+    #: tell the new revision from the stable one.
     failing_revisions: set[int] = field(default_factory=set)
     #: Whether requests were waiting for a task.
     has_queued_requests: bool = False
 
     @property
     def errors(self) -> int:
-        """The requests that have failed."""
+        """The number of the route's requests that failed, for any cause."""
         return self.errors_by_cause.total()
 
     @property
     def successes(self) -> int:
-        """The requests that a task has answered with a status below 500."""
+        """The number of the route's requests that a task answered with a status below 500."""
         return self.successes_by_node.total()
 
     @property
     def error_percent(self) -> float:
-        """From 0 to 100."""
+        """The percentage of the route's requests that failed, from 0 to 100."""
         return 100 * self.errors / max(1, self.errors + self.successes)
 
 
 def combined(periods: Iterable[Results]) -> Results:
-    """Returns the sum."""
+    """Returns the sum of a route's request results over several periods."""
     total = Results()
     for each in periods:
         _add(total, each)
@@ -64,21 +71,24 @@ def _add(total: Results, more: Results) -> None:
 
 
 class ResultTable:
-    """Collects results until `RouteHealthChecker` takes them, which it does from another thread."""
+    """A thread-safe buffer of the request results of failing routes, until `RouteHealthChecker` takes them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._by_service: dict[str, dict[HostAndPath, Results]] = {}
-        #: The IDs of the services whose successes matter too.
+        #: The IDs of the services whose results are collected even when they have no errors.
         self.watched: Collection[str] = ()
 
     @property
     def is_empty(self) -> bool:
-        """Whether `take` would return nothing."""
+        """Whether no route results are waiting for `take`."""
         return not self._by_service
 
     def record(self, node_id: str, counts: Sequence[RouteCounts]) -> None:
-        """Adds a node's report. Its routes must exist."""
+        """Adds an ingress node's request counts for the routes that have trouble or whose service is watched.
+
+        The caller must have dropped the counts of routes that do not exist.
+        """
         by_route: dict[tuple[str, HostAndPath], list[RouteCounts]] = {}
         for each in counts:
             by_route.setdefault((each.service_id, (each.host, each.path)), []).append(each)
@@ -96,7 +106,7 @@ class ResultTable:
                     _add(total, _results(node_id, rows, is_truncated=is_truncated))
 
     def take(self) -> dict[str, dict[HostAndPath, Results]]:
-        """Returns the results since the last call, by service ID and route."""
+        """Returns and clears the results that were collected since the last call, by service ID and route."""
         with self._lock:
             taken, self._by_service = self._by_service, {}
         return taken
@@ -110,7 +120,8 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
     results = Results(has_queued_requests=_has_queued_requests(rows) and not is_truncated)
     causes = results.errors_by_cause
     of_tasks = [each for each in rows if each.spec_version]
-    if is_truncated and not of_tasks:  # only the row of the whole route had room
+    # The truncated report had room only for the route's total, not for its counts by revision.
+    if is_truncated and not of_tasks:
         of_tasks = [RouteCounts(successes=max(0, each.requests - each.errors), errors=each.errors) for each in rows]
     for each in of_tasks:
         results.successes_by_node[node_id] += each.successes

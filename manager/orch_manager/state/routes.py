@@ -1,4 +1,7 @@
-"""Who routes which host. A host belongs to one owner, with all its paths and with the wildcard above it."""
+"""Indexes which stack or service routes which host, and detects conflicts between routes.
+
+A host belongs to one owner, together with all its paths and with the wildcard that matches it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from orch_proto.types_pb2 import Route
 
 
 class Owner(NamedTuple):
-    """A stack, or a service outside any stack."""
+    """The owner of a routed host: a stack, or a service outside any stack. `kind` is "stack" or "service"."""
 
     kind: str
     name: str
@@ -24,12 +27,13 @@ class Owner(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A route with its service."""
+    """A route together with the name of the service that has it, and that service's owner."""
 
     owner: Owner
     service: str
     route: Route
-    #: The service only keeps it until a release has ended. Another service of the same owner may take it over.
+    #: Whether the service only keeps the route until a release has ended. Another service of the same owner may take it
+    #: over.
     is_leaving: bool = False
 
 
@@ -51,7 +55,7 @@ def is_ingress(reader: StoreReader, node_id: str) -> bool:
 
 
 def route_owner(reader: StoreReader, service: Service) -> Owner:
-    """Returns the owner of a stored service's routes."""
+    """Returns the owner of a stored service's routes: its stack, or the service itself if it has no stack."""
     stack = reader.get(Stack, service.stack_id)
     if stack is None:
         return Owner("service", service.spec.annotations.name, service.team)
@@ -59,16 +63,20 @@ def route_owner(reader: StoreReader, service: Service) -> Owner:
 
 
 class Claims:
-    """The routes of all services, except those that are being removed or have one of the `skipped` names."""
+    """An index of the cluster's routes by host and path, for finding conflicts and matching requests.
+
+    It leaves out the services that are being deleted, and those whose names are in `skipped`.
+    """
 
     def __init__(self, reader: StoreReader, skipped: Collection[str] = ()) -> None:
-        #: By host and path.
+        #: The claims by host and then by path.
         self.hosts: dict[str, dict[str, Claim]] = {}
-        #: One claim of each owner among the hosts that a wildcard stands for.
+        #: For each wildcard, one claim of each owner that routes a host which the wildcard matches.
         self._below: dict[str, dict[Owner, Claim]] = {}
-        #: One claim of each host that names a certificate.
+        #: For each host that has the user's own certificate, one claim whose route names that certificate.
         self.certificates: dict[str, Claim] = {}
-        #: One claim of each host that has routes which are leaving. Those are not in `hosts`.
+        #: For each host with routes that are only kept until a release ends, one such claim. These claims are not in
+        #: `hosts`.
         self._leaving: dict[str, Claim] = {}
         for service in reader.all(Service):
             name = service.spec.annotations.name
@@ -83,7 +91,7 @@ class Claims:
         return (claim for paths in self.hosts.values() for claim in paths.values())
 
     def add(self, claim: Claim) -> None:
-        """Records a claim."""
+        """Adds a service's route to the index."""
         host = claim.route.host
         self._below.setdefault(wildcard_of(host), {})[claim.owner] = claim
         if claim.is_leaving:
@@ -94,11 +102,15 @@ class Claims:
             self.certificates[host] = claim
 
     def claim_on(self, host: str) -> Claim | None:
-        """Returns one of the claims to exactly this host."""
+        """Returns any one claim on exactly this host, without matching wildcards, or None if there is none."""
         return next(iter(self.hosts.get(host, {}).values()), self._leaving.get(host))
 
     def rival(self, claim: Claim) -> Claim | None:
-        """Returns what rules out a claim: another owner's claim to an overlapping host, or the same route."""
+        """Returns an existing claim that conflicts with a new route, or None.
+
+        A conflict is another owner's route on the same host or an overlapping wildcard, or any route with the same host
+        and path.
+        """
         host = claim.route.host
         overlapping: Collection[Claim | None]
         if is_wildcard(host):
@@ -111,7 +123,10 @@ class Claims:
         return self.hosts.get(host, {}).get(claim.route.path)
 
     def match(self, host: str, path: str) -> Route | None:
-        """Returns the route that serves a request."""
+        """Returns the route that would serve an HTTP request, or None.
+
+        The longest matching path prefix wins, and the host's own routes come before those of its wildcard.
+        """
         for name in (host, wildcard_of(host)):
             paths = self.hosts.get(name, {})
             prefix = path
@@ -123,10 +138,13 @@ class Claims:
 
 
 def fit_restored_routes(reader: StoreReader, service: Service, restored: ServiceSpec) -> list[str]:
-    """Edits the spec of an automatic rollback, which nobody could refuse, so that its routes conflict with no others.
+    """Edits the spec that an automatic rollback restores, so that its routes do not conflict with other services.
 
-    It loses the routes that others have taken since, and its hosts keep their present certificates.
-    Returns the names of the lost routes.
+    An automatic rollback cannot be rejected. The spec therefore loses the routes that others have taken in the
+    meantime, and its hosts keep their present certificates.
+
+    Returns:
+        The names of the routes that were dropped.
     """
     routes, name = restored.endpoint.routes, restored.annotations.name
     if not routes or routes == service.spec.endpoint.routes:
@@ -147,13 +165,20 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
 
 
 def note_last_route(edited: Service, service: Service, now_ms: int) -> None:
-    """Lets the requests in flight finish if the change from `service` takes its last route, or prunes it."""
+    """Records the time in an edited service if the edit removes its last route, or deletes the routed service.
+
+    The time lets the requests that are still in flight finish. `service` is the stored service before the edit.
+    """
     if claims_route_to_tasks(service) and (edited.pending_delete or not routes_to_tasks(edited.spec)):
         edited.unrouted_at_unix_ms = now_ms
 
 
 def drop_what_needs_routes(spec: ServiceSpec) -> None:
-    """Removes the settings that need a route from an earlier spec that has none. Nothing could wake its tasks."""
+    """Clears the settings that depend on routes from a restored service spec that has no routes to its tasks.
+
+    These are `idle_after`, autoscaling on requests, and the canary's traffic share. Without a route, nothing could wake
+    an idle service.
+    """
     if not routes_to_tasks(spec):
         spec.idle_after_ms = 0
         if spec.autoscale.requests_per_second:

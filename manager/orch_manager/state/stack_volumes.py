@@ -1,4 +1,8 @@
-"""Which volumes a stack has declared. Its releases say so while it exists, and the records of the copies afterwards."""
+"""Tracks which volumes a stack has declared as its own or as external.
+
+The stack's releases record this while the stack exists. After its removal, the volume copies do, in
+`VolumeCopy.left_by`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from orch_proto.objects_pb2 import Stack, VolumeCopy, VolumeDeclaration
 
 
 def declarations(stack: Stack) -> VolumePatterns[bool]:
-    """Returns True for a stack's own volumes, and False for external ones. The last release that mounts one decides."""
+    """Maps the name patterns of a stack's volumes to True for its own volumes, and to False for external ones.
+
+    The most recent release that mounts a volume decides.
+    """
     found: dict[str, bool] = {}
     for release in (stack.current, *stack.history):
         in_release: dict[str, bool] = {}
@@ -26,7 +33,10 @@ def declarations(stack: Stack) -> VolumePatterns[bool]:
 
 
 def copies_left_by(reader: StoreReader, stack: Stack) -> Iterator[VolumeCopy]:
-    """Yields the records that have to change before a stack is deleted, so that they keep what it has declared."""
+    """Yields updated records of a stack's volume copies, which remember how the stack declared each volume.
+
+    They must be stored before the stack is deleted, because its releases then no longer provide that information.
+    """
     declared = declarations(stack)
     if any(SLOT in pattern or "*" in pattern for pattern in declared.values):
         copies = list(reader.all(VolumeCopy))

@@ -41,7 +41,7 @@ _NAMES: Final = {value: name.removeprefix("TASK_STATE_").lower() for name, value
 
 
 def state_name(state: State.ValueType) -> str:
-    """Returns the name used in messages, labels and filters, such as "running"."""
+    """Returns a task state's name as it is used in messages, labels and filters, such as "running"."""
     return _NAMES.get(state, str(state))
 
 
@@ -51,7 +51,10 @@ def should_run(task: Task) -> bool:
 
 
 def is_serving(task: Task) -> bool:
-    """Returns whether the task runs and is meant to. Proxies that poll the Docker API route to these tasks."""
+    """Returns whether a task's observed and desired states are both RUNNING.
+
+    Proxies that poll the Docker API route to these tasks.
+    """
     return task.status.state == RUNNING == task.desired_state
 
 
@@ -61,12 +64,15 @@ def is_terminal(task: Task) -> bool:
 
 
 def is_delayed(task: Task, now_ms: int) -> bool:
-    """Returns whether a task waits for its restart delay. That holds even if its node has rejected it meanwhile."""
+    """Returns whether a task is still waiting for its restart delay, even if its node has rejected it meanwhile."""
     return task.desired_state < RUNNING and task.not_before_unix_ms > now_ms
 
 
 def networks_of(task: Task) -> set[str]:
-    """Returns the IDs of a task's networks. After an update, they may differ from those of its service."""
+    """Returns the IDs of the networks that a task is attached to, or an empty set if it has finished.
+
+    After a service update, they may differ from the service's networks.
+    """
     return set() if is_terminal(task) else {attachment.network_id for attachment in task.networks}
 
 
@@ -86,13 +92,16 @@ def is_completed_job(task: Task) -> bool:
 
 
 def set_message(task: Task, message: str) -> None:
-    """Sets the status message. Task lists show it until the task is assigned to a node."""
+    """Sets a task's status message. Task lists show the message only until the task is assigned to a node."""
     task.status.message = message
     task.status.notice = message if task.status.state <= PENDING else ""
 
 
 def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int) -> None:
-    """Sets a status on behalf of the manager. The task must be an editable copy."""
+    """Sets a task's observed state and message on the leader, and clears its error and scheduling problems.
+
+    The task must be an editable copy.
+    """
     task.status.state = state
     task.status.timestamp_unix_ms = now_ms
     set_message(task, message)
@@ -108,14 +117,17 @@ def node_is_up(node: Node | None) -> bool:
 
 
 def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
-    """Returns why a node stops all its tasks, as the rest of a sentence that starts with its name."""
+    """Returns a phrase such as "is shutting down" that says why a node stops its tasks, to follow its name."""
     if reason == NodeStopReason.NODE_STOP_REASON_LEAVE:
         return "left the cluster" if is_down else "is leaving the cluster"
     return "was shut down" if is_down else "is shutting down"
 
 
 def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> str:
-    """Returns why the node accepts no new tasks, in words that follow "the node is", or an empty string."""
+    """Returns why a node accepts no new tasks, such as "drained", or an empty string if it accepts them.
+
+    The text completes "the node is ...". With `ignore_availability`, a paused or drained node counts as available.
+    """
     reason = unavailable_reason(node, ignore_availability=ignore_availability)
     if not reason and node.description.problems:
         return f"unhealthy ({', '.join(node.description.problems)})"
@@ -123,7 +135,10 @@ def unschedulable_reason(node: Node, *, ignore_availability: bool = False) -> st
 
 
 def unavailable_reason(node: Node, *, ignore_availability: bool = False) -> str:
-    """Works like `unschedulable_reason`, but leaves out the problems that the node reports."""
+    """Returns why a node is unavailable for new tasks: "not ready", "paused", "drained", "shutting down", or "".
+
+    Unlike `unschedulable_reason`, this ignores the health problems that the node reports.
+    """
     if node.status.state != NODE_STATE_READY:
         return "not ready"
     if node.spec.availability == NODE_AVAILABILITY_PAUSE and not ignore_availability:
@@ -136,7 +151,7 @@ def unavailable_reason(node: Node, *, ignore_availability: bool = False) -> str:
 
 
 def awaits_limits(task: Task) -> bool:
-    """Returns whether the node has yet to report the result of a limits change."""
+    """Returns whether a task's node has yet to report the result of an in-place change of its resource limits."""
     return bool(task.limits_version) and task.status.limits.version != task.limits_version
 
 
@@ -146,7 +161,10 @@ def limits_error(task: Task) -> str:
 
 
 def newest(tasks: Iterable[Task]) -> Task | None:
-    """Returns the most recently created task. One that is not stored yet has no time, and counts as the newest."""
+    """Returns the most recently created task, or None if there are no tasks.
+
+    A task that is not stored yet has no creation time, and counts as the newest.
+    """
     return max(
         tasks,
         key=lambda task: (task.meta.created_at_unix_ms or 1 << 62, task.meta.version_index, task.id),
@@ -160,7 +178,10 @@ def last_placed(tasks: Iterable[Task]) -> Task | None:
 
 
 def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
-    """Constrains a run of a standalone container to the node that has its files, if there is one."""
+    """Pins a standalone container's new task to the node of its last run, which has the container's files.
+
+    Nothing changes if none of the `earlier` tasks was assigned to a node.
+    """
     constraints = task.spec.placement.constraints
     placed = last_placed(earlier)
     if placed is not None and node_pin(placed.node_id) not in constraints:
@@ -168,7 +189,11 @@ def pin_to_files(task: Task, earlier: Iterable[Task]) -> None:
 
 
 def task_spec(service: Service) -> TaskSpec:
-    """Returns the spec of a new task. Endless retries would hide the failure of a scheduled job, so it gets none."""
+    """Returns the task spec for a service's new tasks, which is normally the service's task template.
+
+    A scheduled job without `max_attempts` gets a copy with restarts turned off, because endless retries would hide its
+    failure.
+    """
     if not is_scheduled(service) or service.spec.task.restart.max_attempts:
         return service.spec.task
     spec = TaskSpec()

@@ -1,4 +1,4 @@
-"""Adds up the requests that ingress nodes report. The figures are only in the leader's memory."""
+"""Aggregates the HTTP request counts that ingress nodes report. The figures exist only in the leader's memory."""
 
 from __future__ import annotations
 
@@ -29,55 +29,66 @@ _REPORTS_KEPT: Final = 32
 
 
 class _Received(NamedTuple):
-    #: On the monotonic clock.
+    #: When the report arrived, on the monotonic clock.
     at_s: float
     report: TrafficReport
 
 
 class TrafficTable:
-    """The requests of each route. It keeps nothing about routes that do not exist, whatever a node reports.
+    """The leader's in-memory request counts and rates for each route, built from the ingress nodes' reports.
 
-    The dispatcher writes it. The control loops read it from another thread.
+    Reports about routes that do not exist are ignored. The dispatcher writes the table, and the control loops read it
+    from another thread.
     """
 
     def __init__(self, reader: StoreReader, clock: Clock) -> None:
         self._reader = reader
         self._clock = clock
-        #: By service ID. Only `requests` and `errors` are set.
+        #: The running totals by service ID and route. Only `requests` and `errors` are set.
         self._totals: dict[str, dict[HostAndPath, RouteTraffic]] = {}
         #: Each node's recent reports, oldest first.
         self._reports: dict[str, list[_Received]] = {}
         self._last_request_s: dict[str, float] = {}
-        #: When reports may last have been lost.
+        #: The latest monotonic time at which reports may have been lost.
         self._gap_s = -math.inf
-        #: The services with `idle_after` that have had requests, until `IdleScaler` has seen them awake.
+        #: The IDs of the services with `idle_after` that have had requests. They stay here until `IdleScaler` has seen
+        #: them awake.
         self.requested: set[str] = set()
-        #: By service ID and revision, over all routes.
+        #: The request histories by service ID and revision, summed over all of the service's routes.
         self._answers: dict[str, dict[int, AnswerHistory]] = {}
-        #: The services with a new revision that have new answers, until `ErrorRateAnalyzer` takes them.
+        #: The IDs of the services in a rollout that have new request counts, until `ErrorRateAnalyzer` takes them.
         self.answered: set[str] = set()
-        #: Whether `requested` has grown, and what to call when it, `answered` or `results` has.
+        #: `has_news` says whether `requested` has grown. `on_news` is called when `requested`, `answered` or `results`
+        #: has grown.
         self.has_news = False
         self.on_news: Callable[[], None] = lambda: None
         self.results = ResultTable()
         self.cpu = CpuTable(reader, clock)
-        #: The latest reason for the count of each autoscaled service, by ID. `Autoscaler` replaces it.
+        #: The autoscaler's latest explanation of each service's replica count, by service ID. `Autoscaler` replaces
+        #: this mapping.
         self.autoscaling: Mapping[str, str] = {}
 
     def clear(self) -> None:
-        """Forgets everything."""
+        """Discards all request counts, reports and route results."""
         for table in (self._totals, self._reports, self._last_request_s, self.requested, self._answers, self.answered):
             table.clear()
         self.results.take()
 
     def drop_node(self, node_id: str) -> None:
-        """Leaves a node whose session has ended out of the rates. Its last requests may not have been reported."""
+        """Discards the traffic and CPU reports of a node whose session has ended.
+
+        The time is noted as a gap in the data, because the node's last requests may not have been reported.
+        """
         self.cpu.drop_node(node_id)
         if self._reports.pop(node_id, None):
             self._gap_s = self._clock.monotonic_s()
 
     def service_changed(self, service_id: str, old: object, new: object) -> None:
-        """Forgets the routes that a service no longer has, and the figures of its revisions if it has another."""
+        """Discards the traffic figures that a change to a service has made obsolete.
+
+        These are the figures of its removed routes, its figures by revision if it has a new revision, or all of them if
+        it was deleted.
+        """
         totals = self._totals.pop(service_id, {})
         if not isinstance(new, Service):
             self._last_request_s.pop(service_id, None)
@@ -92,14 +103,14 @@ class TrafficTable:
         self._totals[service_id] = {key: RouteTraffic(total=route.total) for key, route in totals.items()}
 
     def record_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
-        """Adds the reports that a heartbeat carries."""
+        """Records the traffic report and the CPU report in a node's heartbeat, if it has them."""
         if heartbeat.HasField("traffic"):
             self.record(node_id, heartbeat.traffic)
         if heartbeat.HasField("cpu"):
             self.cpu.record(node_id, heartbeat.cpu.cores)
 
     def record(self, node_id: str, report: TrafficReport) -> None:
-        """Adds a report, if it is from an ingress node."""
+        """Adds a node's traffic report to the request counts. Reports from other than ingress nodes are ignored."""
         if not is_ingress(self._reader, node_id):
             return
         routes_of = cache(lambda service_id: _routes_of(self._reader.get(Service, service_id)))
@@ -121,7 +132,10 @@ class TrafficTable:
         self._reports[node_id] = [*recent[-_REPORTS_KEPT:], latest]
 
     def _begins_comparison(self, service_id: str, revision: int) -> bool:
-        """Returns whether this is the first report of the latest revision. All revisions are counted from then on."""
+        """Returns whether these are the first request counts for a service's latest revision.
+
+        The counts of all revisions then restart, so that they cover the same period and can be compared.
+        """
         service = self._reader.get(Service, service_id)
         if service is None or revision != service.spec_version:
             return False
@@ -133,13 +147,18 @@ class TrafficTable:
         is_new_revision = counts.spec_version and counts.spec_version not in route.revisions
         if is_new_revision and len(route.revisions) >= _REVISIONS_KEPT:
             del route.revisions[min(route.revisions)]
-            route = totals[counts.host, counts.path] = deepcopy(route)  # frees its memory
+            # Protobuf frees the deleted entry's memory only if the message is replaced by a copy.
+            route = totals[counts.host, counts.path] = deepcopy(route)
         traffic = route.revisions[counts.spec_version] if counts.spec_version else route.total
         traffic.requests = min(traffic.requests + counts.requests, MAX_INT64)
         traffic.errors = min(traffic.errors + counts.errors, MAX_INT64)
 
     def _record_answers(self, counts: Iterable[RouteCounts], now_s: float) -> None:
-        """Replaces a service's histories at once, so that no reader sees a shared fault in one revision only."""
+        """Adds a report's counts to the request histories of each service's new and stable revisions.
+
+        Both histories are replaced in one step. Otherwise a reader could see a fault that affects both revisions in
+        only one of them.
+        """
         by_service: dict[str, list[RouteCounts]] = {}
         for each in counts:
             if each.spec_version and (each.requests or each.errors):
@@ -158,35 +177,41 @@ class TrafficTable:
                 self.on_news()
 
     def answers(self, service: Service) -> tuple[AnswerHistory, AnswerHistory]:
-        """Returns the answers of a service's new revision and of its stable revision."""
+        """Returns the request and error histories of a service's new and stable revisions, in that order."""
         histories = self._answers.get(service.id, {})
         new, stable = compared_revisions(service)
         return histories.get(new, AnswerHistory()), histories.get(stable, AnswerHistory())
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
-        """Notes that an ingress node has requests for these services, which wakes the idle ones."""
+        """Records that an ingress node has received requests for these services, which wakes those scaled to zero."""
         if is_ingress(self._reader, node_id):
             for service_id in service_ids:
                 service = self._reader.get(Service, service_id)
                 if service is not None and service.spec.idle_after_ms:
                     self._last_request_s[service_id] = self._clock.monotonic_s()
-                    # Even if it is awake: the write that makes it idle may be on its way.
+                    # Add it even if it is awake, because a write that makes it idle may be in progress.
                     self.requested.add(service_id)
                     self.has_news = True
         if self.has_news:
             self.on_news()
 
     def last_request_s(self, service_id: str) -> float:
-        """Returns the latest monotonic time at which a service with `idle_after` may have had a request."""
+        """Returns the latest monotonic time at which a service with `idle_after` may have had a request.
+
+        A gap in the nodes' reports counts as a possible request.
+        """
         return max(self._gap_s, self._last_request_s.get(service_id, self._gap_s))
 
     def reported_until_s(self, nodes: Iterable[Node]) -> float:
-        """Returns the monotonic time up to which all these nodes have reported."""
+        """Returns the monotonic time up to which all these nodes have reported their traffic.
+
+        The result is -inf if one of them has not reported yet, or if there are no nodes.
+        """
         reports = (self._reports.get(node.id) for node in nodes)
         return min((each[-1].at_s if each else -math.inf for each in reports), default=-math.inf)
 
     def routes(self, services: Iterable[Service]) -> list[RouteTraffic]:
-        """Returns the figures of the services' routes, by host and path."""
+        """Returns the request totals and rates of each route of these services, sorted by host and path."""
         found: dict[tuple[str, str, str], RouteTraffic] = {}
         for service in services:
             for host, path in _routes_of(service):
@@ -199,7 +224,10 @@ class TrafficTable:
 
 
 def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: list[TrafficReport]) -> None:
-    """Adds one node's reports to the routes, which are given by host, path and service ID."""
+    """Adds the request rates, error rates and in-flight requests in one node's reports to the routes' figures.
+
+    `routes` is keyed by (host, path, service ID).
+    """
     span_s = max(1.0, sum(report.period_ms for report in reports) / 1000)
     for report in reports:
         for each in report.counts:
@@ -209,7 +237,7 @@ def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: lis
             traffic = route.revisions[each.spec_version] if each.spec_version else route.total
             traffic.requests_per_second += each.requests / span_s
             traffic.errors_per_second += each.errors / span_s
-            if report is reports[-1]:  # a gauge, so only its latest value counts
+            if report is reports[-1]:  # This is a gauge, so only its latest value counts.
                 traffic.in_flight += each.in_flight
 
 

@@ -1,13 +1,15 @@
-"""The record of which nodes have a copy of each named local volume, and of the replicas that each copy belongs to.
+"""Records which nodes have a copy of each named local volume, and which replicas each copy belongs to.
 
-A local volume is a directory on one node. A task that starts elsewhere gets an empty one, and after a move or an import
-several nodes have different data under one name. The record tells which copy is current, and which must not be deleted.
+A local volume is a directory on one node. A task that starts on another node gets an empty directory, and after a move
+or an import several nodes have different data under one name. The `VolumeCopy` records say which copy is current, and
+which copies must not be deleted.
 
-A compromised node can list any name, so a copy that is on record only for that reason is unconfirmed. It keeps the
-volume's tasks from starting empty elsewhere, but it is not `is_usable` until a task starts or a person names the node.
+A compromised node can list any volume name, so a copy that is recorded only because its node listed it is
+*unconfirmed*. Such a copy keeps the volume's tasks from starting empty elsewhere, but it is not `is_usable` until a
+task starts with it or a user names the node.
 
-Every change is a function of a transaction, so a copy changes in the same write as the event that causes it.
-docs/reference/volumes.md has the rules.
+The functions that change records take a transaction, so a copy changes in the same write as the event that causes the
+change. docs/reference/volumes.md has the rules.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ LOST: Final = VolumeCopyState.VOLUME_COPY_STATE_LOST
 REPLACED: Final = (STALE, DIVERGED)
 #: No task mounts a copy in these states.
 OUT_OF_USE: Final = (*REPLACED, ORPHANED)
-#: A name with one of these placeholders asks for a separate volume per task or per node.
+#: Matches the placeholders that give each task or node a separate volume. The copies of such volumes are not tracked.
 _PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))")
 
 
@@ -50,30 +52,39 @@ _PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))
 
 
 def volume_sources(spec: TaskSpec) -> list[str]:
-    """Returns the sources of the mounts whose copies are recorded. They may contain placeholders."""
+    """Returns the names of the local volumes in a task spec whose copies orch tracks, with placeholders unexpanded.
+
+    Mounts without a volume name, volumes on network storage, and per-task or per-node volumes are left out.
+    """
     sources = (mount.source for mount in spec.container.mounts if stores_data_on_node(mount))
     return [source for source in sources if not _PER_TASK_OR_NODE.search(source)]
 
 
 def stays_with_volumes(spec: TaskSpec) -> bool:
-    """Returns whether tasks with this spec must run where their volumes are."""
+    """Returns whether tasks with this spec must be scheduled on the node that has their local volumes."""
     return not spec.placement.ignore_volume_location and bool(volume_sources(spec))
 
 
 def local_volumes(task: Task) -> list[str]:
-    """Returns the names of a task's volumes whose copies are recorded."""
+    """Returns the sorted names of a task's local volumes whose copies orch tracks, with placeholders expanded."""
     if not task.spec.container.mounts:
         return []
     return sorted({expand(source, task, NodeFacts("", "")) for source in volume_sources(task.spec)})
 
 
 def is_replica(task: Task) -> bool:
-    """Returns whether copies can belong to a task's slot. Jobs and standalone containers only visit them."""
+    """Returns whether a task is a service's replica, so that volume copies can belong to its slot.
+
+    Jobs and standalone containers use copies, but never own them.
+    """
     return not task.HasField("job_iteration") and not is_standalone(task)
 
 
 def has_started(task: Task) -> bool:
-    """Returns whether a task may have written data. One that was rejected has not, so its slot may try another node."""
+    """Returns whether a task has started, and so may have written to its volumes.
+
+    A task that its node rejected has not, so its slot may try another node.
+    """
     states = (task_states.STARTING, task_states.RUNNING, task_states.COMPLETE)
     return task.status.state in states or bool(task.status.container.started_at_unix_ms or task.running_since_unix_ms)
 
@@ -87,13 +98,13 @@ def copies_of(reader: StoreReader, volume: str) -> list[VolumeCopy]:
 
 
 def current_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies that have a volume's data. If there are none, returns those that were only created."""
+    """Returns a volume's current copies, which have its data, or else the copies that were created but never used."""
     copies = copies_of(reader, volume)
     return [copy for copy in copies if copy.state == CURRENT] or [copy for copy in copies if copy.state == UNUSED]
 
 
 def lost_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies of a volume that were lost with their nodes."""
+    """Returns the records of a volume's copies that were lost because their nodes were removed."""
     return [copy for copy in copies_of(reader, volume) if copy.state == LOST]
 
 
@@ -103,60 +114,74 @@ def copy_on(reader: StoreReader, volume: str, node_id: str) -> VolumeCopy | None
 
 
 def known_state(copy: VolumeCopy) -> VolumeCopyState.ValueType:
-    """Returns the state of a copy, given what its node has reported.
+    """Returns a volume copy's recorded state, or DIVERGED if its node has reported that the copy was replaced.
 
-    A copy that was replaced after the managers' backup stays current on record, or the tasks that mount it would start
-    empty.
+    The two differ if the managers were restored from a backup that predates the replacement. The record then stays
+    CURRENT, because the tasks that mount the volume would otherwise start with an empty one.
     """
     return DIVERGED if copy.stale_below > copy.generation else copy.state
 
 
 def actual_state(reader: StoreReader, node_id: str, found: LocalVolume) -> VolumeCopyState.ValueType:
-    """Returns the state of a copy that a node has listed. After a restore or a rejoin, the record alone is wrong."""
+    """Returns the state of a volume copy that a node has listed, from both the store's record and that listing.
+
+    The record alone can be wrong after a restore or a rejoin. The copy is DIVERGED if the node knows of a replacement
+    that the record lacks, and ORPHANED if it has unrecorded data while another copy has taken its place.
+    """
     copy = copy_on(reader, found.name, node_id) or VolumeCopy()
     known_below = copy.generation + 1 if copy.state == STALE else copy.generation
     if found.stale_below > known_below:
-        return DIVERGED  # it was replaced, and nothing shows that its data went along
+        return DIVERGED  # The copy was replaced, and nothing shows that the replacement has its data.
     is_mounted = bool(found.used_by) and not found.is_kept
     has_unknown_data = (not copy.id or copy.state == UNUSED) and not found.is_empty and not is_mounted
     return ORPHANED if has_unknown_data and _successors(reader, found.name) else copy.state
 
 
 def _successors(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies that may have taken the place of one without a record."""
+    """Returns a volume's current or lost copies, which may have superseded a copy that has no record."""
     current = [copy for copy in reader.find(VolumeCopy, volume=volume) if copy.state in (CURRENT, LOST)]
     if current and _is_mounted_only_by_global_services(reader, volume):
-        # Each node has its own data, which only an import or a move replaces.
+        # With global services each node has its own data, which only an import or a move supersedes.
         return [copy for copy in current if copy.generation]
     return current
 
 
 def _is_mounted_only_by_global_services(reader: StoreReader, volume: str) -> bool:
-    """Considers the services, whose tasks may not have started, and the replicas, whose services may be gone."""
+    """Returns whether a volume is in use, and only by global services.
+
+    This considers both the services that mount it, whose tasks may not have started yet, and the replicas in its
+    copies' records, whose services may have been removed.
+    """
     services = reader.find(Service, volume=volume, standalone=False)
     slots = {slot for copy in copies_of(reader, volume) for entry in copy.replicas for slot in entry.slots}
     return bool(services or slots) and all(map(is_global, services)) and slots <= {0}
 
 
 def has_current_copy(reader: StoreReader, volume: str) -> bool:
-    """Returns whether a volume has a current copy that its node does not refuse. It may be unconfirmed."""
+    """Returns whether a volume has a current copy that its node has not reported as replaced.
+
+    The copy may be unconfirmed.
+    """
     return any(known_state(copy) == CURRENT for copy in reader.find(VolumeCopy, volume=volume))
 
 
 def is_usable(copy: VolumeCopy) -> bool:
-    """Returns whether backups, standbys and conversions may take a copy for its volume's data."""
+    """Returns whether a volume copy is current and confirmed, so that backups, standbys and conversions may use it."""
     return known_state(copy) == CURRENT and not copy.is_unconfirmed
 
 
 def usable_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    """Returns the copies of a volume for which `is_usable` holds."""
+    """Returns a volume's copies that are current and confirmed. See `is_usable`."""
     return list(filter(is_usable, copies_of(reader, volume)))
 
 
 def kept_copies(
     reader: StoreReader, node_id: str, listed: Iterable[LocalVolume] = ()
 ) -> dict[str, VolumeCopyState.ValueType]:
-    """Returns the states of a node's copies that must be kept, by volume. `listed` is what its disk has."""
+    """Returns a node's volume copies that must not be deleted (diverged or orphaned), as {volume name: state}.
+
+    `listed` has the volumes that the node has found on its disk, which can reveal more such copies than the records.
+    """
     states = {copy.volume: known_state(copy) for copy in reader.find(VolumeCopy, node_id=node_id)}
     states |= {found.name: actual_state(reader, node_id, found) for found in listed}
     return {volume: state for volume, state in states.items() if must_keep(state)}
@@ -165,10 +190,12 @@ def kept_copies(
 def require_deletable(
     reader: StoreReader, what: str, volume: str, node_id: str, listed: Iterable[LocalVolume] = ()
 ) -> None:
-    """Checks that a copy may be deleted or overwritten by a command other than `orch volume rm --node`.
+    """Checks that a node's copy of a volume may be deleted or overwritten.
+
+    Only `orch volume rm --node` may bypass this check.
 
     Raises:
-        FailedPrecondition: it must be kept.
+        FailedPrecondition: the copy is diverged or orphaned, so it may have data that no other copy has.
     """
     named = (found for found in listed if found.name == volume)
     if state := kept_copies(reader, node_id, named).get(volume):
@@ -181,7 +208,10 @@ def locked_copies(reader: StoreReader) -> list[VolumeCopy]:
 
 
 def replica_names(replicas: Iterable[VolumeReplicas]) -> list[str]:
-    """Returns the names of a copy's replicas, such as "shop_db.1". A global service appears by its name."""
+    """Returns the names of the replicas that a volume copy belongs to, such as "shop_db.1".
+
+    The replica of a global service has just the service's name.
+    """
     return [
         f"{entry.service_name}.{slot}" if slot else entry.service_name
         for entry in replicas
@@ -190,29 +220,32 @@ def replica_names(replicas: Iterable[VolumeReplicas]) -> list[str]:
 
 
 def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
-    """Returns the volumes of an assigned task whose data is on its node, with the generation of each copy."""
+    """Returns the volumes whose data a task should find on its assigned node, as {volume name: copy generation}."""
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
     return {copy.volume: copy.generation for copy in copies if copy and copy.state == CURRENT}
 
 
 def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
-    """Returns whether a copy that a task mounts on its node is locked, replaced or orphaned."""
+    """Returns whether a task can no longer use one of its volumes, because the copy on its node is unavailable.
+
+    That is the case if the copy is locked for a move or an import, or is stale, diverged or orphaned.
+    """
     copies = (copy_on(reader, volume, task.node_id) for volume in local_volumes(task))
     return any(copy is not None and (copy.state in OUT_OF_USE or copy.HasField("lock")) for copy in copies)
 
 
 def is_at_limit(reader: StoreReader, team: str) -> bool:
-    """Returns whether a team with a quota may not create further volumes."""
+    """Returns whether a team has as many volume copies as a team with a quota may have."""
     copies = (copy for copy in reader.all(VolumeCopy) if copy.state != LOST)
     names = (copy.volume for copy in copies if starts_with_team(copy.volume, team))
     return sum(owner_by_name(reader, Volume, name) == team for name in names) >= defaults.QUOTA_VOLUME_COPIES
 
 
 def require_room(reader: StoreReader, volume: str, what: str) -> None:
-    """Checks that the quota of a volume's team allows another copy.
+    """Checks that the team which owns a volume may have another volume copy under its quota.
 
     Raises:
-        PolicyRefusal: it does not.
+        PolicyRefusal: the team has reached the limit.
     """
     team = team_of(reader, owner_by_name(reader, Volume, volume))
     if has_quota(team) and is_at_limit(reader, team.name):
@@ -233,7 +266,10 @@ def node_name(reader: StoreReader, node_id: str) -> str:
 
 
 def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
-    """Records the copies of tasks that have just started. A copy that is already on record costs no write."""
+    """Records that tasks have started with their nodes' volume copies, which makes those copies current.
+
+    Each copy is also assigned to its task's replica. A record that is already up to date is not written again.
+    """
     edits: dict[str, VolumeCopy] = {}
     for task in tasks:
         for volume in local_volumes(task):
@@ -256,25 +292,25 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
 
 
 def _add_replica(transaction: Transaction, copy: VolumeCopy, task: Task, edits: dict[str, VolumeCopy]) -> None:
-    """Gives a copy to a task's replica, and takes the replica's earlier copy from it."""
+    """Assigns a volume copy to a task's slot, and removes that slot from the copy that it used before."""
     name = task.service_name
-    if task.slot:  # the replicas of a global service all have slot 0, and each keeps its own copy
+    if task.slot:  # The replicas of a global service all have slot 0, and each keeps its own copy.
         for stored in transaction.find(VolumeCopy, volume=copy.volume, service_name=name):
             if task.slot not in _slots(stored, name):
                 continue
             if not task_states.should_run(task):
-                return  # the late report of a replaced task must not take the slot from another copy
+                return  # A late report from a replaced task must not take the slot from another copy.
             _remove_replica(edits.setdefault(stored.id, copy_of(stored)), task)
     if not _slots(copy, name):
         for entry in list(copy.replicas):
             if not transaction.find(Service, name=entry.service_name):
-                copy.replicas.remove(entry)  # the new service takes over from the removed one
+                copy.replicas.remove(entry)  # The new service takes the copy over from a removed service.
     _add_slots(copy, name, [task.slot])
 
 
 def _remove_replica(copy: VolumeCopy, task: Task) -> None:
     if copy.state == ORPHANED:
-        copy.ClearField("replicas")  # it is now out of date for every service that shared it
+        copy.ClearField("replicas")  # The copy is now out of date for every service that shared it.
     for entry in list(copy.replicas):
         if entry.service_name == task.service_name and task.slot in entry.slots:
             entry.slots.remove(task.slot)
@@ -285,9 +321,10 @@ def _remove_replica(copy: VolumeCopy, task: Task) -> None:
 def record_created(
     transaction: Transaction, volume: str, node_id: str, *, has_data: bool, is_subvolume: bool = False
 ) -> None:
-    """Records a copy that a user has created on a node.
+    """Records a volume copy that a user has created on a node.
 
-    With `has_data`, the copy becomes current, unless it was replaced by an existing one, or the volume is lost.
+    With `has_data`, the copy becomes current, unless another current copy has replaced it or the volume has a lost
+    copy.
     """
     copy = _editable(transaction, volume, node_id)
     state = known_state(copy)
@@ -305,7 +342,10 @@ def record_created(
 
 
 def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> None:
-    """Records a copy that was found on a node's disk. It does not displace the copies that are on record."""
+    """Records a volume copy that a node has found on its disk, unless the copy is already in use or locked.
+
+    A copy with data becomes current only if it displaces no recorded copy. Otherwise it is orphaned or diverged.
+    """
     copy = _editable(transaction, found.name, node_id)
     locked = (other for other in copies_of(transaction, found.name) if other.HasField("lock"))
     if copy.state != UNUSED or any(node_id in (other.node_id, other.lock.target_node_id) for other in locked):
@@ -318,7 +358,7 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
         copy.state = DIVERGED
         copy.generation = found.stale_below - 1
     elif found.is_kept and any(other.generation for other in successors):
-        # An import or a move has replaced it, and its host was removed before it could learn that.
+        # An import or a move has replaced this copy, but its host was removed before it could be told.
         copy.state = DIVERGED
     elif not found.is_empty:
         copy.state = ORPHANED if successors else CURRENT
@@ -327,7 +367,10 @@ def record_found(transaction: Transaction, node_id: str, found: LocalVolume) -> 
 
 
 def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) -> None:
-    """Records that a node refuses a current copy, unless the record has changed since the node was asked."""
+    """Records a node's report that a volume copy, which is current on record, has been replaced.
+
+    `below` is the node's `stale_below`. Nothing is written if the record has changed since `stored` was read.
+    """
     if transaction.get(VolumeCopy, stored.id) == stored:
         copy = copy_of(stored)
         copy.stale_below = below
@@ -335,7 +378,10 @@ def record_replaced(transaction: Transaction, stored: VolumeCopy, below: int) ->
 
 
 def record_form(transaction: Transaction, stored: VolumeCopy, *, is_subvolume: bool) -> None:
-    """Records whether a copy is on btrfs, unless the record has changed. That ends the failure of a conversion."""
+    """Records whether a volume copy is a btrfs subvolume, and clears any failure of its conversion.
+
+    Nothing is written if the record has changed since `stored` was read.
+    """
     if transaction.get(VolumeCopy, stored.id) == stored:
         copy = copy_of(stored)
         copy.is_subvolume = is_subvolume
@@ -344,19 +390,22 @@ def record_form(transaction: Transaction, stored: VolumeCopy, *, is_subvolume: b
 
 
 def forget(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
-    """Drops the records of copies that a node no longer has."""
+    """Deletes the records of a node's copies of the given volumes, which the node no longer has."""
     for volume in volumes:
         if copy := copy_on(transaction, volume, node_id):
             transaction.delete(VolumeCopy, copy.id)
 
 
 def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> None:
-    """Records a node's copies for the node that its host has become. That one rejects their tasks if it lacks them."""
+    """Transfers the records of a node's volume copies and standbys to the new node ID of the same, rejoined host.
+
+    If the new node turns out to lack a copy, it rejects the tasks that mount the volume.
+    """
     for stored in transaction.find(VolumeCopy, node_id=old_node_id):
         copy = copy_of(stored)
         copy.id, copy.node_id = _copy_id(copy.volume, new_node_id), new_node_id
         copy.ClearField("lock")
-        copy.is_leased = False  # until the new node has reported its fences
+        copy.is_leased = False  # This stays false until the new node has reported its fences.
         transaction.delete(VolumeCopy, stored.id)
         transaction.create(copy)
     for stored in transaction.find(VolumeCopy, btrfs=True):
@@ -367,7 +416,10 @@ def pass_on(transaction: Transaction, old_node_id: str, new_node_id: str) -> Non
 
 
 def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
-    """Returns the record of a copy whose node has been removed. It keeps its replicas for the restored copy."""
+    """Returns a volume copy's record marked as lost, for when its node is removed from the cluster.
+
+    The record keeps its replicas, so that a restored copy can inherit them.
+    """
     lost = copy_of(copy)
     lost.state = LOST
     lost.node_name = node_name
@@ -377,7 +429,10 @@ def as_lost(copy: VolumeCopy, node_name: str) -> VolumeCopy:
 
 
 def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
-    """Drops the records of a volume's lost copies. If there is only one, its successor inherits its replicas."""
+    """Deletes the records of a volume's lost copies, now that `successor` has the volume's data.
+
+    If only one copy was lost, the successor inherits its replicas.
+    """
     lost = lost_copies(transaction, successor.volume)
     if len(lost) == 1:
         successor.is_shared = lost[0].is_shared
@@ -388,7 +443,11 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
 
 
 def predecessors_after_loss(reader: StoreReader, lost: VolumeCopy) -> list[VolumeCopy]:
-    """Returns the records that change when a copy is lost. The stale copies may be all that is left of its data."""
+    """Returns a volume's stale copies marked as diverged, for the caller to store when the copy `lost` is lost.
+
+    Diverged copies are never deleted automatically, and the stale copies may be all that is left of the data. The
+    result is empty if the lost copy was itself stale or unused.
+    """
     if lost.state in (STALE, UNUSED):
         return []
     copies = [copy_of(copy) for copy in copies_of(reader, lost.volume) if copy.state == STALE]
@@ -398,7 +457,10 @@ def predecessors_after_loss(reader: StoreReader, lost: VolumeCopy) -> list[Volum
 
 
 def without_service(copy: VolumeCopy, service_name: str) -> VolumeCopy:
-    """Returns a copy's record after a service was removed. The first service stays, for a later deploy."""
+    """Returns a volume copy's record without the replicas of a service that has been removed.
+
+    The copy's first service is kept even then, so that a later deploy of that service finds its data again.
+    """
     edited = copy_of(copy)
     for entry in edited.replicas[1:]:
         if entry.service_name == service_name:
@@ -410,12 +472,13 @@ def without_service(copy: VolumeCopy, service_name: str) -> VolumeCopy:
 
 
 def lock(transaction: Transaction, volume: str, node_id: str, wanted: VolumeLock) -> None:
-    """Locks a node's copy for an operation, or renews the lock. No task is assigned to it, or to the move's target.
+    """Locks a node's copy of a volume for a move or an import, or renews the operation's lock.
 
-    A node without a copy gets an unused one, so that an import can lock it.
+    While the lock lasts, no task that mounts the volume is assigned to this node or to the move's target. If the node
+    has no copy, an unused copy is recorded, so that an import has something to lock.
 
     Raises:
-        FailedPrecondition: another operation has locked the copy or the target's copy, or moves a copy to either node.
+        FailedPrecondition: another operation has locked this copy or the target's copy, or moves a copy to either node.
     """
     nodes = {node_id, wanted.target_node_id} - {""}
     for other in copies_of(transaction, volume):
@@ -429,7 +492,7 @@ def lock(transaction: Transaction, volume: str, node_id: str, wanted: VolumeLock
 
 
 def release(transaction: Transaction, volume: str, node_id: str, operation_id: str) -> None:
-    """Ends an operation's lock and changes nothing else. Does nothing if the operation has no lock."""
+    """Releases an operation's lock on a node's volume copy. Does nothing if that operation does not have the lock."""
     copy = _editable(transaction, volume, node_id)
     if copy.HasField("lock") and copy.lock.operation_id == operation_id:
         copy.ClearField("lock")
@@ -445,17 +508,18 @@ def record_restored(
     is_contained: bool = False,
     is_subvolume: bool | None = None,
 ) -> None:
-    """Makes a node's copy current after it was filled from elsewhere, and ends the locks on the copies involved.
+    """Makes a node's volume copy the current one after it has received data from elsewhere, as in a move or import.
 
-    If the volume was lost, it no longer is.
+    The locks on the copies involved are released, and the records of the volume's lost copies are deleted.
 
     Args:
-        transaction: the write.
+        transaction: the transaction to write to.
         volume: the volume's name.
         node_id: the node that has the new data. Replicas that its copy already had stay with it.
-        replaces: the nodes whose copies go out of use. The new copy inherits their replicas.
-        is_contained: the new copy has all their data, so they are stale. Otherwise they have diverged.
-        is_subvolume: the form of the new data. None keeps the one on record.
+        replaces: the IDs of the nodes whose copies go out of use. The new copy inherits their replicas.
+        is_contained: whether the new copy has all data of the replaced copies, which then become stale rather than
+            diverged.
+        is_subvolume: whether the new data is a btrfs subvolume. None keeps the recorded value.
     """
     new = _editable(transaction, volume, node_id)
     stored = (copy_on(transaction, volume, other) for other in replaces if other != node_id)
@@ -483,7 +547,7 @@ def record_restored(
 
 
 def new_copy(volume: str, node_id: str) -> VolumeCopy:
-    """Returns the record of an unused copy."""
+    """Returns a new, unstored record for a node's copy of a volume, in the state UNUSED."""
     return VolumeCopy(id=_copy_id(volume, node_id), volume=volume, node_id=node_id, state=UNUSED)
 
 

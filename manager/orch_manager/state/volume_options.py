@@ -16,17 +16,18 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import InvalidArgument
 
-#: A mount option with a password that is not a variable. The specs lack the volumes that no service uses.
+#: Matches a mount option with a literal password in a stack file. The file is searched because a release's specs omit
+#: the volumes that no service uses.
 _WRITTEN_PASSWORD: Final = re.compile(r"\b(pass|password2?|secret)=(?!\$)")
 
 
 def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
-    """Gives mounts that only name a volume the driver and options that the volume was created with.
+    """Copies the driver and driver options of existing volumes into a container's mounts that only name them.
 
     Args:
         reader: the cluster state.
-        container: edited in place.
-        defined: names of the volumes that the same request defines. Their mounts are complete.
+        container: the container spec, which is modified in place.
+        defined: the names of the volumes that the same request defines. Their mounts are already complete.
 
     Raises:
         InvalidArgument: a volume cannot be mounted with its options. A stack may define such a volume if it is unused.
@@ -43,7 +44,10 @@ def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: C
 
 
 def hide_passwords(item: Message) -> None:
-    """Replaces the passwords in all driver options of an object, a spec or a mount, in place."""
+    """Redacts the passwords in all volume driver options of an object, a spec or a mount, in place.
+
+    In a stack, a release's source file is hidden entirely if it may contain such a password.
+    """
     for options in _driver_options(item):
         redact(options)
     if not isinstance(item, Stack):
@@ -55,12 +59,12 @@ def hide_passwords(item: Message) -> None:
 
 
 def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
-    """Undoes `hide_passwords` in a spec that a client sends back.
+    """Replaces the redacted volume passwords in a client's container spec with those in the stored spec.
 
     The volume's other options must be unchanged, or a client could have the password sent to its own server.
 
     Raises:
-        InvalidArgument: a hidden password cannot be restored.
+        InvalidArgument: a redacted password cannot be restored.
     """
     for mount in container.mounts:
         if not any(REDACTED in value for value in mount.volume.driver.options.values()):
@@ -78,7 +82,11 @@ def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
 
 
 def with_passwords(spec: VolumeSpec, stored: VolumeSpec) -> VolumeSpec:
-    """Returns a volume's spec with the stored options, if it has those that `hide_passwords` makes of them."""
+    """Returns a client's volume spec with its redacted passwords restored from the stored spec.
+
+    That happens only if the driver and options equal the redacted form of the stored ones. Otherwise `spec` is returned
+    unchanged.
+    """
     result = copy.deepcopy(stored)
     hide_passwords(result)
     if (result.driver, result.driver_options) != (spec.driver, spec.driver_options):

@@ -1,4 +1,5 @@
-"""Upgrades from the previous feature release. Only this package knows schema versions and the old form of the state.
+"""Upgrades the cluster's stored state from the previous feature release, with a one-time schema migration.
 
-See docs/decisions/0109-one-form-of-the-state.md.
+Only this package knows about schema versions and the *old form* of the state, which is the state in the previous
+release's schema. See docs/decisions/0109-one-form-of-the-state.md.
 """

@@ -1,4 +1,4 @@
-"""Keeps managers and states of incompatible versions apart, without showing schema versions to the callers."""
+"""Checks that a stored state or a new manager has a compatible version, so that callers need no schema versions."""
 
 from orch_consensus.errors import StateUnsupported
 from orch_manager.upgrade import versions
@@ -9,12 +9,12 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def stamp(cluster: Cluster) -> None:
-    """Records in a new cluster, or after a schema migration, that its state has this version's form."""
+    """Sets the current schema version in the Cluster object, for a new cluster or during a schema migration."""
     cluster.schema_version = versions.SCHEMA_VERSION
 
 
 def check_schema(version: int) -> None:
-    """Checks that the store may load a snapshot or a log entry with this schema version. An empty state has 0.
+    """Checks that the store can load a snapshot or a log entry with this schema version. 0 means an empty state.
 
     Raises:
         StateUnsupported: the state is too old or too new.
@@ -33,10 +33,10 @@ def check_schema(version: int) -> None:
 
 
 def check_manager_version(version: str, what: str) -> None:
-    """Checks that a node with this version of orch may become a manager.
+    """Checks that a node's orch version is recent enough for the node to become a manager.
 
     Raises:
-        FailedPrecondition: the node could not read the state.
+        FailedPrecondition: the node could not read the state's current schema.
     """
     if is_newer(versions.SCHEMA_RELEASE, version):
         raise FailedPrecondition(

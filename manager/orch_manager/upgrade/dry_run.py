@@ -1,7 +1,7 @@
-"""Runs the schema migration in memory on the backup on standard input, and fails if the leader would fail.
+"""A script that tests the schema migration on a backup from standard input, and fails if the leader would fail.
 
-`orch node upgrade` runs this program before it installs anything, because a failed schema migration leaves no working
-leader.
+The migration runs only in memory. `orch node upgrade` runs this script before it installs anything, because a failed
+schema migration leaves no working leader.
 """
 
 import sys

@@ -1,4 +1,7 @@
-"""Keeps this manager's handlers from running on the old form of the state. Forwarded calls are not affected."""
+"""Blocks most gRPC calls on an upgraded manager until the stored state has been migrated to the new schema.
+
+Calls that are forwarded to the leader are not affected.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ from orch_rpc.method_access import method_at
 from orch_rpc.servers import Interceptor, with_behaviour
 
 _SCHEMA_MIGRATION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
-#: The methods that are served on the old form, besides those that need no state. None of them writes to the store.
+#: The methods that are served even before the schema migration, besides those that need no state. None of them writes
+#: to the store.
 SERVED_ON_OLD_FORM: Final = frozenset(
     (
         # `orch node upgrade` and `orch status` usually run on the first manager that was upgraded.
@@ -29,7 +33,8 @@ SERVED_ON_OLD_FORM: Final = frozenset(
         "Control/Events",
         "Control/Backup",
         "Control/GetUnlockKey",
-        # A client follows the change that the old leader has accepted, and that leader waits for a new unlock key.
+        # A client watches a change that the old leader has accepted, and the old leader waits for managers to apply a
+        # new unlock key.
         "Control/Watch",
         "Control/WaitSealed",
         # `orch run` and `docker run` look up the owner of a network. Refusals go to the audit log.
@@ -40,7 +45,7 @@ SERVED_ON_OLD_FORM: Final = frozenset(
         "CA/IssueServerCertificate",
         "CA/WebUiAddress",
         "CA/CheckSessions",
-        # Nodes find the leader, and a lost manager can be replaced.
+        # Nodes must still find the leader, and a lost manager must be replaceable.
         "Dispatcher/Attach",
         "CA/GetRootCertificate",
         "Raft/GetDatastore",
@@ -49,9 +54,9 @@ SERVED_ON_OLD_FORM: Final = frozenset(
 
 
 class UpgradeGate(Interceptor):
-    """The interceptor that makes calls wait briefly for the schema migration.
+    """A gRPC interceptor that makes calls wait briefly for a pending schema migration, and then rejects them.
 
-    It runs after forwarding and authorisation.
+    It runs after forwarding and authorisation, and lets the methods in `SERVED_ON_OLD_FORM` through.
     """
 
     def __init__(self, store: Store) -> None:
@@ -62,7 +67,7 @@ class UpgradeGate(Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Returns the handler that serves the call."""
+        """Returns the call's handler, wrapped to wait for the schema migration if the method needs the new schema."""
         handler = await continuation(handler_call_details)
         if handler is None or not has_old_form(self._store):
             return handler
@@ -97,7 +102,7 @@ class UpgradeGate(Interceptor):
         return with_behaviour(handler, wrap)
 
     async def _wait_for_schema_migration(self) -> bool:
-        """Returns whether the schema migration has finished within a few seconds."""
+        """Waits a few seconds for the schema migration, and returns whether it has finished."""
         with closing(self._store.signal(Cluster)) as signal, suppress(TimeoutError):
             async with asyncio.timeout(_SCHEMA_MIGRATION_WAIT_S):
                 while has_old_form(self._store):

@@ -1,4 +1,4 @@
-"""Steps of the schema migration for the fields that 0.2.0 kept in the objects that 0.1.0 had created."""
+"""Schema migration steps that clean up the fields from orch 0.1.0 which 0.2.0 left in stored objects."""
 
 from orch_manager.state.image_platforms import of_architecture, platforms_of, set_platforms
 from orch_manager.store.schema import copy_of
@@ -37,7 +37,10 @@ def _migrate_image_architecture(spec: TaskSpec) -> None:
 
 
 def drop_node_policies(transaction: Transaction) -> None:
-    """Drops the reserved field `NodeSpec.policy`, because an update that sent it back would be refused."""
+    """Removes the obsolete field `NodeSpec.policy` from all stored nodes.
+
+    The field is now reserved, so a node update that sent it back would be rejected.
+    """
     for node in transaction.all(Node):
         if has_unknown_fields(node.spec):
             edited = transaction.edit(Node, node.id)

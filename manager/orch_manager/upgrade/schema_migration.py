@@ -1,4 +1,4 @@
-"""The schema migration from the previous feature release. No other code turns the old form into the new one.
+"""Migrates the stored state from the previous feature release's schema. No other code converts the old form.
 
 To change the stored form, add a step to `STEPS`. docs/internals/development.md has the rules for steps.
 """
@@ -30,7 +30,9 @@ STEPS: Final[tuple[Callable[[Transaction], None], ...]] = (
 
 
 def migrate_schema(transaction: Transaction) -> None:
-    """Migrates the state's schema if it is the old one. All steps share one transaction, so none applies alone.
+    """Migrates the stored state to the current schema, if it still has the previous one.
+
+    All steps run in the given transaction, so the migration is atomic.
 
     Raises:
         StateUnsupported: the state is from before the previous feature release.
@@ -51,7 +53,7 @@ def migrate_schema(transaction: Transaction) -> None:
 
 
 def read_migrated(snapshot: bytes, now_unix_ms: int) -> State:
-    """Returns the state in a backup's snapshot, after the leader's schema migration has run on it in memory.
+    """Loads a backup's snapshot into memory, runs the schema migration on it, and returns the resulting state.
 
     Raises:
         StateUnsupported: the state is too old or too new.

@@ -1,7 +1,8 @@
-"""What a manager does when it wins an election while the state has the old form.
+"""Handles an upgraded manager that wins an election while the stored state still has the old schema.
 
-It never runs the leader's services on that form. It transfers the leadership to an old manager if it can, so that an
-interrupted upgrade costs no fault tolerance. Otherwise it migrates the schema, which stops every old manager.
+The manager never runs the leader's services on that state. If it can, it transfers the leadership to a manager that is
+not upgraded yet, so that an interrupted upgrade costs no fault tolerance. Otherwise it migrates the schema, which stops
+every old manager.
 """
 
 from __future__ import annotations
@@ -29,23 +30,27 @@ from orch_support import loggers
 
 _log = loggers.get("upgrade")
 _PROBE_TIMEOUT_S: Final = defaults.MANAGER_PROBE_TIMEOUT_MS / 1000
-#: How long old managers get to take over. No volume lease is renewed meanwhile, so it is a small part of a lease.
+#: How long old managers get to take over the leadership. No volume lease is renewed meanwhile, so this is a small
+#: fraction of a lease.
 _TRANSFER_LIMIT_S: Final = defaults.LEASE_MS / 1000 / 6
 _RETRY_S: Final = 0.2
 _RETRY_AFTER_FAILURE_S: Final = 2.0
 
 
 class Voter(Enum):
-    """What a voting manager answers when it is asked for its version."""
+    """The version of a voting manager during an upgrade: the previous release, this release, or no answer."""
 
     OLD = auto()
     NEW = auto()
-    #: It does not answer, or it is shutting down.
+    #: The manager does not answer, or is shutting down.
     ABSENT = auto()
 
 
 class Action(Enum):
-    """What the elected manager does next."""
+    """The choices of an upgraded manager that was elected before the schema migration.
+
+    It can transfer the leadership to an old manager, migrate the schema, or wait for more managers.
+    """
 
     TRANSFER = auto()
     MIGRATE_SCHEMA = auto()
@@ -53,12 +58,15 @@ class Action(Enum):
 
 
 def next_action(voters: Collection[Voter], quorum: int, *, is_transfer_overdue: bool) -> Action:
-    """Decides what a manager does that was elected while the state has the old form.
+    """Decides whether a manager that was elected before the schema migration steps down, migrates or waits.
+
+    It prefers to transfer the leadership to an old manager. It migrates if upgraded managers form a quorum, and either
+    no old manager answers or the transfer is overdue.
 
     Args:
-        voters: all voting managers, including this one.
-        quorum: how many managers the cluster needs. After the schema migration, only new managers count.
-        is_transfer_overdue: whether the old managers have had their time to take over.
+        voters: the versions of all voting managers, including this one.
+        quorum: how many managers the cluster needs. After the schema migration, only upgraded managers count.
+        is_transfer_overdue: whether the old managers have used up their time to take over.
     """
     can_migrate = sum(voter is Voter.NEW for voter in voters) >= quorum
     if can_migrate and is_transfer_overdue:
@@ -69,7 +77,7 @@ def next_action(voters: Collection[Voter], quorum: int, *, is_transfer_overdue: 
 
 
 class Takeover:
-    """Runs between winning an election and starting the leader's services.
+    """Deals with a pending schema migration after this manager wins an election, before the leader services start.
 
     Args:
         store: the cluster state and its datastore.
@@ -93,11 +101,17 @@ class Takeover:
         self._identity = identity
         self._reconcile_members = reconcile_members
         self._transfer_leadership = transfer_leadership
-        #: The name that this manager's health service must report, so that other managers count it as new.
+        #: The service name that this manager's gRPC health service must report, so that other managers count it as
+        #: upgraded.
         self.health_service_name = schema_service_name()
 
     async def prepare(self, term: int) -> bool:
-        """Returns True once the state has this version's form, or False if the leadership of `term` ends first."""
+        """Migrates the state's schema or hands the leadership to an old manager, retrying until either succeeds.
+
+        Returns:
+            True once the state has the current schema, which may be at once, or False if the leadership of `term` ends
+            first.
+        """
         if not has_old_form(self._store):
             return True
         self._leader.postpone(
@@ -133,7 +147,8 @@ class Takeover:
         return status.role is Role.LEADER and status.term == term
 
     async def _attempt(self, term: int, *, is_transfer_overdue: bool) -> None:
-        # A demoted leader leaves its own removal to its successor, and would hand the leadership back for ever.
+        # Complete demotions first. A demoted leader leaves its own removal to its successor, and would otherwise hand
+        # the leadership back for ever.
         await self._reconcile_members()
         datastore = self._store.datastore
         members = [member for member in datastore.members if member.suffrage is Suffrage.VOTER]
@@ -150,12 +165,15 @@ class Takeover:
             _log.info("upgrade.schema_migrated")
 
     async def _ask(self, member: Member) -> Voter:
-        """Asks a manager's health service, because the stored node versions are stale while no dispatcher runs."""
+        """Asks a manager's gRPC health service whether that manager has been upgraded.
+
+        The versions in the Node objects cannot be used, because they are stale while no dispatcher runs.
+        """
         if member.raft_id == self._store.datastore.status().member_id:
             return Voter.NEW
         if self._identity is None:
             return Voter.ABSENT
-        # A shared connection may still be backing off from a manager that has returned.
+        # Use a fresh connection, because a shared one may still be in reconnect backoff although the manager is back.
         options = [("grpc.use_local_subchannel_pool", 1)]
         async with manager_channel(member.address, self._identity.current(), options) as channel:
             check = HealthStub(channel).Check

@@ -1,15 +1,15 @@
-"""The schema versions, which number the forms of the stored state. Other packages must not import this module."""
+"""The schema versions of the stored state. Other packages must not import this module."""
 
 from typing import Final
 
 from orch_manager.store.tables import StoreReader, cluster_of
 
-#: The form that this version works on. The previous feature release wrote the form before it.
+#: The schema version that this release works with. The previous feature release wrote the version before it.
 SCHEMA_VERSION: Final = 3
 #: The first version of orch that reads `SCHEMA_VERSION`. Change them together.
 SCHEMA_RELEASE: Final = "0.3.0.dev0"
-#: The oldest form that the store can load. It does not rise with `SCHEMA_VERSION`, because the snapshot and the log of
-#: a quiet cluster may begin several schema migrations ago.
+#: The oldest schema version that the store can load. It does not rise with `SCHEMA_VERSION`, because the snapshot and
+#: the log of a quiet cluster may begin several schema migrations ago.
 OLDEST_LOADABLE_SCHEMA: Final = 2
 
 
@@ -19,5 +19,5 @@ def has_old_form(reader: StoreReader) -> bool:
 
 
 def schema_service_name() -> str:
-    """Returns the name under which a manager's health service reports that the manager reads this version's form."""
+    """Returns the gRPC health service name with which a manager advertises that it reads the current schema."""
     return f"orch.schema.{SCHEMA_VERSION}"
