@@ -1,4 +1,4 @@
-"""Validates a file's keys and value types against the table in ``attributes``.
+"""Validates a stack file's keys and value types against the tables in ``attributes``.
 
 Each file is checked before merging, so that every message points to a line that the user wrote.
 """
@@ -26,7 +26,7 @@ _SHAPE_NAMES = {
 
 
 def check_file(root: MapNode, report: Report) -> None:
-    """Reports every unknown or unsupported key and every value of the wrong type."""
+    """Validates a parsed stack file, and adds each unknown or unsupported key and wrongly typed value to `report`."""
     if "services" not in root.entries:
         services = [
             key
@@ -41,7 +41,11 @@ def check_file(root: MapNode, report: Report) -> None:
 
 
 def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
-    """Checks a mapping recursively."""
+    """Validates the keys and values of a YAML mapping against the attributes in `table`, recursively.
+
+    Problems are added to `report`. `path` is the mapping's position in the file, such as ``services.web``, or "" for
+    the top level.
+    """
     try:
         check_one_name_each(node.entries, table)
     except ValueError as error:
@@ -60,7 +64,11 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
 
 
 def _advice(key: str, table: Table) -> str:
-    """Says what to do about a key that the table lacks."""
+    """Returns the hint for an error about an unknown key.
+
+    The hint says where the key belongs if it is valid elsewhere in a stack file. Otherwise it suggests a similar key,
+    lists the known keys, or advises removing the key.
+    """
     if current_key(key, X_ORCH) in X_ORCH:
         return "move it to the service's x-orch"
     if key in VOLUME_X_ORCH:
@@ -78,9 +86,12 @@ def _advice(key: str, table: Table) -> str:
 
 
 def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
-    """Reports an unsupported or ignored attribute. Returns whether its value should be checked."""
+    """Reports an error for an attribute that orch refuses, or a warning for an attribute that orch ignores.
+
+    Returns whether the caller should also validate the type of the attribute's value.
+    """
     if attribute.support is Support.REFUSED:
-        if to_plain(value):  # An empty value is harmless.
+        if to_plain(value):  # A refused attribute with an empty or false value asks for nothing, so it is allowed.
             report.error(mark, path, "not supported", "", attribute.note or "remove it")
         return False
     if attribute.support is Support.WARNED:
@@ -89,7 +100,10 @@ def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, rep
 
 
 def check_shape(node: Node, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
-    """Checks the type of a non-null value."""
+    """Reports an error if a non-null value has a YAML type that its attribute does not allow.
+
+    Lists and mappings are checked recursively.
+    """
     shape = attribute.shape
     if Shape.ANY in shape:
         return

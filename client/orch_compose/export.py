@@ -1,4 +1,7 @@
-"""Writes a stack file for stored specs: the reverse of `loader`. The file needs no variables and no env files."""
+"""Generates a stack file from a stack's stored specs, which is the reverse of `loader`.
+
+The generated file needs no variables and no env files.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 
 _Table = dict[str, Any]
-#: The fields that `_Writer` handles, and those that a file implies.
+#: The protobuf fields that `_table` does not convert: `_Writer` handles them specially, or a stack file implies them.
 _SKIPPED: Final = INTERNAL_FIELDS | {
     *("mounts", "networks", "secrets", "configs", "depends_on", "privileges", "platforms", "blkio_devices"),
     *("secret_env", "Annotations.name", "NetworkAttachmentConfig.target", "Dependency.service", "VolumeOptions.driver"),
 }
 _DEFAULTS: Final = {("mode", "ingress"), ("protocol", "tcp"), ("deploy.endpoint_mode", "vip"), ("driver", "overlay")}
-#: The lists that have another structure in a file.
+#: Converters, by field name, for the repeated protobuf fields that have a different structure in a stack file.
 _LISTS: Final[Mapping[str, Callable[[Any], object]]] = {
     "env": lambda items: dict(item.partition("=")[::2] for item in items),
     "hosts": lambda items: [f"{item.hostname}={item.address}" for item in items],
@@ -39,7 +42,10 @@ _LISTS: Final[Mapping[str, Callable[[Any], object]]] = {
 
 
 class QuotingDumper(yaml.SafeDumper):
-    """Also quotes the strings that only YAML 1.2 or Go reads as numbers, such as ``1e3`` and ``0X1F``."""
+    """A YAML dumper that also quotes the strings which YAML 1.2 or Go would read as numbers.
+
+    PyYAML follows YAML 1.1, and would leave a string such as ``1e3`` or ``0X1F`` unquoted.
+    """
 
 
 QuotingDumper.add_implicit_resolver(
@@ -48,14 +54,18 @@ QuotingDumper.add_implicit_resolver(
 
 
 def export_stack(stack: StackSpec) -> str:
-    """Returns the file of a stack whose services refer to networks by name. It names files for secrets and configs."""
+    """Returns the YAML text of a stack file that describes a stack's specs.
+
+    The services in `stack` must refer to networks by name, not by ID. The contents of secrets and configs are not
+    exported: each gets a ``file:`` entry with the path ``./KEY``.
+    """
     return yaml.dump(
         _escaped(_Writer(stack).file()), Dumper=QuotingDumper, sort_keys=False, allow_unicode=True, width=2**30
     )
 
 
 def seccomp_file(service: ServiceSpec) -> str:
-    """Returns the name that an exported file has for the seccomp profile of a service."""
+    """Returns the file name by which an exported stack file refers to a service's seccomp profile."""
     return f"{service.annotations.name}.seccomp.json"
 
 
@@ -70,7 +80,7 @@ class _Writer:
                 self._declare(section, item.annotations.name)
         services = {self._key(item.annotations.name): self._service(item) for item in self._stack.services}
         networks = self._sections["networks"]
-        if "default" in networks and not networks["default"]:  # every file implies it
+        if "default" in networks and not networks["default"]:  # Every stack file implies the default network.
             del networks["default"]
         return {"services": services, **{name: table for name, table in self._sections.items() if table}}
 
@@ -78,7 +88,11 @@ class _Writer:
         return name.removeprefix(f"{self._stack.name}_")
 
     def _declare(self, section: str, name: str, implied: VolumeSpec | None = None) -> str:
-        """Adds a top-level entry, and returns its key. What the stack neither owns nor implies is external."""
+        """Declares a network, volume, secret or config in the file's top-level `section`, and returns its key there.
+
+        The entry is built from the stack's own spec of that name, or else from `implied`, the spec of a volume that
+        only a mount defines. With neither, the object is declared ``external``.
+        """
         owned = getattr(self._stack, section)
         spec = next((item for item in owned if item.annotations.name == record_name(name)), implied)
         key = re.sub(r"[^\w.-]+", "-", self._key(name))
@@ -91,7 +105,8 @@ class _Writer:
             value = named or None  # an empty entry is written as null
             if self._sections[section].setdefault(key, value) == value:
                 return key
-            # Another object has this key, such as the stack's shop_data beside the external data.
+            # Another object already has this key. For example, the stack's own volume shop_data and an external volume
+            # named data both map to the key data.
             key += "-2"
 
     def _service(self, spec: ServiceSpec) -> _Table:
@@ -164,7 +179,11 @@ class _Writer:
 
 
 def _table(message: Any, path: str = "", table: _Table | None = None) -> _Table:
-    """Returns the fields that are set, under their keys in a file."""
+    """Converts the set fields of a protobuf message to nested dicts, using the keys of a stack file.
+
+    The values are added to `table`, if given, below the dotted key `path`. The fields in `_SKIPPED` and the values in
+    `_DEFAULTS` are left out.
+    """
     table = {} if table is None else table
     for field, value in message.ListFields():
         if field.name in _SKIPPED or f"{message.DESCRIPTOR.name}.{field.name}" in _SKIPPED:
@@ -191,9 +210,11 @@ def _plain(field: Any, value: Any) -> object:
 
 
 def _drop_unapplied_labels(table: _Table, spec: ServiceSpec) -> None:
-    """Leaves out the labels that would give the file a setting which the service does not have.
+    """Removes from an exported service the labels that would apply an ``x-orch`` setting which the service lacks.
 
-    The managers store any label unchecked, so ``orch.docker_api=admin`` could wait for an administrator's export.
+    Some labels act as ``x-orch`` settings when a file is loaded, but the managers store any label unchecked. Without
+    this step, a user could plant a label such as ``orch.docker_api=admin``, which would take effect when an
+    administrator exports and redeploys the stack.
     """
     labels = table.get("deploy", {}).get("labels", {})
     for name, setting in SETTINGS.items():
@@ -232,12 +253,13 @@ def _put_mode(table: _Table, spec: ServiceSpec) -> None:
     mode = spec.mode.WhichOneof("mode") or "replicated"
     if mode != "replicated":
         _put(table, "deploy.mode", mode.replace("_", "-"))
-    if sidecar_target(spec.task):  # it follows its main service's count
+    if sidecar_target(spec.task):  # A sidecar takes its replica count from its main service.
         deploy = {key: value for key, value in table.pop("deploy", {}).items() if key != "replicas"}
         if deploy:
             table["deploy"] = deploy
     elif mode.startswith("replicated") and "replicas" not in table.get("deploy", ()):
-        _put(table, "deploy.replicas", 0)  # protobuf does not list a 0, and a file without a count means 1
+        # Protobuf omits a count of 0, but a file without a count would mean 1 replica.
+        _put(table, "deploy.replicas", 0)
 
 
 def _put(table: _Table, key: str, value: object) -> None:
@@ -273,7 +295,7 @@ def _security_options(spec: ServiceSpec) -> Iterator[str]:
 
 
 def _escaped(value: object) -> object:
-    """Doubles the dollar signs in all values."""
+    """Returns a copy of nested data with ``$`` escaped as ``$$`` in all string values, to prevent interpolation."""
     if isinstance(value, dict):
         return {key: _escaped(item) for key, item in value.items()}
     if isinstance(value, list):

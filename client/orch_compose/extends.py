@@ -1,7 +1,8 @@
-"""Resolves ``extends``, which lets a service inherit from another in the same or a different file.
+"""Resolves ``extends``, which lets a service inherit from another service in the same or a different file.
 
-Follows section 5 of the Compose Specification. The usual merge rules apply, and the extending service wins. Paths are
-relative to the file that contains them. Referenced networks, volumes and so on must be defined in the extending file.
+This follows section 5 of the Compose Specification. The usual merge rules apply, and the extending service wins. Paths
+are relative to the file that contains them. The networks, volumes and other objects that an inherited value refers to
+must be defined in the extending file.
 """
 
 from __future__ import annotations
@@ -21,25 +22,26 @@ from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
 from orch_support.text import did_you_mean
 
-#: Loads and checks a file, given its path and the location of the reference. Returns None after reporting an error.
+#: A function that loads and validates an extended file. It takes the file's path, and the source location and attribute
+#: path of the ``extends`` key that names the file. It returns None after reporting an error.
 Read = Callable[[str, Mark, str], MapNode | None]
 
 
 class _File(NamedTuple):
-    #: Empty for the main file.
+    #: The file's path, or "" for the file that was passed to `ExtendsResolver.resolve`.
     path: str
     directory: str
     services: MapNode
 
 
 class ExtendsResolver:
-    """A resolver for ``extends`` in the files of a stack.
+    """Resolves ``extends`` in the files of a stack, by merging each service with the service that it extends.
 
     Args:
         directory: The base directory for relative paths.
-        read: Loads other files.
-        report: Collects problems.
-        budget: Charged for every inherited value.
+        read: Loads the other files that ``extends`` refers to.
+        report: Collects the errors and warnings.
+        budget: The limit on the stack's expanded size. Every inherited value counts towards it.
     """
 
     def __init__(self, directory: str, read: Read, report: Report, budget: Budget) -> None:
@@ -51,7 +53,10 @@ class ExtendsResolver:
         self._files: dict[str, _File | None] = {}
 
     def resolve(self, root: MapNode, included: MapNode | None) -> MapNode:
-        """Returns the file with ``extends`` resolved. Its services may also extend those of ``included``."""
+        """Returns a copy of a parsed file in which each service is merged with the service that it extends.
+
+        `included` has the definitions that the file imports with ``include``, whose services can be extended too.
+        """
         services = root.entries.get("services")
         if not isinstance(services, MapNode):
             return root
@@ -66,8 +71,12 @@ class ExtendsResolver:
         return MapNode({**root.entries, "services": whole}, root.mark, root.key_marks)
 
     def _service(self, file: _File, key: str) -> MapNode | None:
-        """Returns a service with everything it inherits, or None after an error. Each is resolved only once."""
-        # First walk up to a service that is resolved or extends nothing. Then merge on the way back down.
+        """Returns the service `key` of a file merged with everything that it inherits, or None after an error.
+
+        Results are cached, so each service is resolved only once.
+        """
+        # Follow the chain of `extends` up to a service that is already resolved or extends nothing. Then merge each
+        # child over its parent on the way back down.
         chain: dict[tuple[str, str], tuple[_File, MapNode]] = {}
         while (file.path, key) not in self._resolved:
             node = file.services.entries[key]
@@ -98,7 +107,10 @@ class ExtendsResolver:
     def _parent(
         self, file: _File, key: str, node: MapNode, chain: Collection[tuple[str, str]]
     ) -> tuple[_File, str] | None:
-        """Returns the file and name of the service that ``node`` extends, or None after an error."""
+        """Returns the file and key of the service that ``node`` extends, or None after reporting an error.
+
+        `chain` has the (file path, service key) pairs that have been visited, and is used to detect cycles.
+        """
         mark = node.mark_of("extends")
         where = f"services.{key}.extends"
         name, other = _parse(node.entries["extends"])
@@ -139,7 +151,7 @@ class ExtendsResolver:
 
 
 def _parse(extends: Node) -> tuple[str, str]:
-    """Returns the service and file from ``extends: NAME`` or ``extends: {service: NAME, file: PATH}``."""
+    """Parses ``extends: NAME`` or ``extends: {service: NAME, file: PATH}`` into (service, file), with "" if missing."""
     if isinstance(extends, ScalarNode):
         return extends.text, ""
     if isinstance(extends, MapNode):

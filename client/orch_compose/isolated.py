@@ -1,6 +1,7 @@
-"""Loads a file that comes without its directory and environment, such as one that was edited in a browser.
+"""Loads a stack file that has no directory or environment, such as a file that was edited in the web UI.
 
-Nothing here reads a file or a variable. What the file cannot provide is taken from the stack as it is stored.
+This module never reads other files or environment variables. Content that would normally come from them, such as the
+data of a secret, is taken from the stack that is stored in the cluster.
 """
 
 from __future__ import annotations
@@ -22,12 +23,16 @@ from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 
 _NO_FILES: Final = "the web UI cannot read other files"
 _USE_THE_COMMAND: Final = "or deploy the file with orch deploy"
-#: Stands for stored content, as a path. No real path has this character.
+#: A placeholder path that means "keep the stored content" of a secret or config. No real path contains a NUL.
 _KEPT: Final = "\0kept"
 
 
 def editable_text(stored: StackSpec, source: str) -> str:
-    """Returns a file that describes a stored stack: `source` if that does so on its own, and otherwise an export."""
+    """Returns the stack file to show in the web UI's editor for a stored stack.
+
+    This is `source`, the text that was deployed, if it needs no other files or variables and still matches the stored
+    specs. Otherwise it is a file exported from the specs.
+    """
     exported = export_stack(stored)
     with suppress(ComposeError):
         if source and _with_route_ports(_load(source, stored).spec, stored) == _load(exported, stored).spec:
@@ -36,7 +41,11 @@ def editable_text(stored: StackSpec, source: str) -> str:
 
 
 def _with_route_ports(spec: StackSpec, stored: StackSpec) -> StackSpec:
-    """Adds the ports that the managers took from images."""
+    """Fills in the missing ports of the routes in `spec` from the same routes in `stored`, and returns `spec`.
+
+    The managers take a route's missing port from the image, so a freshly loaded file lacks these ports and would never
+    compare equal to the stored stack.
+    """
     ports = {route_name(route): route.port for service in stored.services for route in service.endpoint.routes}
     for service in spec.services:
         for route in service.endpoint.routes:
@@ -45,7 +54,10 @@ def _with_route_ports(spec: StackSpec, stored: StackSpec) -> StackSpec:
 
 
 def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
-    """Loads a new file for a stored stack. For a new stack, `stored` has only the name.
+    """Loads the text of an edited stack file without reading any other file or environment variable.
+
+    Secrets and configs that come from a file or a variable keep their content from `stored`, the stack as it is
+    currently deployed. For a new stack, `stored` has only the name. No images are built.
 
     Raises:
         ComposeError: the file is invalid, or needs other files or variables.
@@ -54,12 +66,14 @@ def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
     unedited = StackSpec()
     with suppress(ComposeError):
         unedited = _load(export_stack(stored), stored).spec
-    # What was not edited stays exactly as it is, even if another client has given it a spelling that no file has.
+    # A service that the user did not edit keeps its stored spec exactly. Another client may have written that spec in a
+    # form that no stack file produces, which would otherwise look like a change.
     current = {service.annotations.name: service for service in stored.services}
     for service in loaded.spec.services:
         if service in unedited.services:
             service.CopyFrom(current.get(service.annotations.name, service))
-    # An export declares the volumes that mounts only imply. Those must not become new objects of the stack.
+    # An exported file also declares the volumes that are defined only by a service's mounts. Unless the user edited
+    # them, they must not become new objects of the stack.
     owned = {volume.annotations.name for volume in stored.volumes}
     for volume in unedited.volumes:
         if volume.annotations.name not in owned and volume in loaded.spec.volumes:
@@ -77,7 +91,8 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
             return files[path].encode()
         raise PermissionError(errno.EACCES, _NO_FILES)
 
-    # Without a directory, relative paths stay relative. An empty env file takes the place of .env.
+    # With an empty directory, relative paths stay relative. Passing an empty env file keeps the loader from reading
+    # .env.
     options = LoadOptions("", {}, stored.name, env_files=(SourceFile(DOTENV, ""),))
     file = SourceFile(f"{stored.name}.yml", text)
     report = Report()
@@ -90,7 +105,8 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
             report.problems += missing.get(secret.annotations.name, ())
         _check_services(root, loaded.spec)
         for warning in loaded.warnings:
-            if warning.cause == Cause.UNSET_VARIABLE:  # an empty string could replace a password
+            # This is an error here, because the resulting empty string could overwrite a password.
+            if warning.cause == Cause.UNSET_VARIABLE:
                 advice = f"write the value, or $$ for a dollar sign, {_USE_THE_COMMAND}"
                 report.error(warning.mark, warning.path, warning.what, "the web UI has no variables", advice)
     except ComposeError as error:
@@ -104,7 +120,11 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
 
 
 def _list_kept(spec: StackSpec) -> None:
-    """Replaces each placeholder from `_keep_contents` with a request to keep the stored content."""
+    """Marks the secrets and configs whose data is the placeholder `KEPT_DATA` as keeping their stored content.
+
+    Their data is cleared, and their names are added to the spec's ``kept_secrets`` or ``kept_configs``. The
+    placeholders come from `_keep_contents`.
+    """
     for items, kept in ((spec.secrets, spec.kept_secrets), (spec.configs, spec.kept_configs)):
         for item in items:
             if item.data == KEPT_DATA:
@@ -118,9 +138,14 @@ def _with_advice(problem: Problem) -> Problem:
 
 
 def _keep_contents(root: MappingView, stored: StackSpec, build_secrets: frozenset[str]) -> dict[str, list[Problem]]:
-    """Makes the secrets and configs that come from a file or a variable refer to their stored content.
+    """Rewrites the secrets and configs that come from a file or a variable so that they use their stored content.
 
-    Returns the errors about missing `build_secrets` by name. They apply only if a service uses such a secret too.
+    Their source in the parsed file is replaced with the placeholder path `_KEPT`. A secret or config that the stored
+    stack does not have is reported as an error.
+
+    Returns:
+        The errors about missing `build_secrets`, by secret name, instead of reporting them. The caller reports these
+        only if a service also uses the secret at run time.
     """
     missing: dict[str, list[Problem]] = {}
     for section, noun in (("secrets", "secret"), ("configs", "config")):
@@ -149,8 +174,11 @@ def _is_external(view: MappingView) -> bool:
 
 
 def _check_services(root: MappingView, spec: StackSpec) -> None:
-    """Reports what would mean something else on the machine of the file's author."""
-    views = sorted(root.named("services"), key=lambda pair: pair[0])  # in the order of the specs
+    """Reports the service settings that depend on the user's machine, and so cannot work in the web UI.
+
+    ``build`` and an environment variable without a value cause warnings. A relative bind mount is an error.
+    """
+    views = sorted(root.named("services"), key=lambda pair: pair[0])  # the same order as `spec.services`
     for (_, view), service in zip(views, spec.services, strict=True):
         container = service.task.container
         if view.has("build"):

@@ -1,4 +1,7 @@
-"""The result of loading. It has its own module, so that code that only passes it on does not import YAML."""
+"""Defines `LoadedStack`, the result of loading a stack's files.
+
+The class has its own module so that code which only passes it around need not import the YAML parser.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +16,20 @@ from orch_proto.specs_pb2 import StackSpec
 
 
 class LoadedStack(NamedTuple):
-    """A stack that is ready to deploy, with the images to build first."""
+    """The result of loading a stack's files: the specs to deploy, the images to build first, and any warnings."""
 
-    #: What the cluster stores and runs.
+    #: The stack's specs, which the cluster stores and runs.
     spec: StackSpec
-    #: The images of the services that have a ``build`` key.
+    #: The image builds for the services that have a ``build`` key.
     builds: tuple[Build, ...]
     #: The problems that do not prevent a deploy.
     warnings: tuple[Problem, ...]
-    #: The text that the stack's history keeps.
+    #: The original text of the stack's files, which is stored in the stack's release history.
     source: str
-    #: Where the name in `spec` comes from.
+    #: Where the stack's name came from, such as the command line or the directory name.
     name_source: NameSource
     #: The full names of the services whose profiles are not active. A deploy neither changes nor prunes them.
     inactive_services: tuple[str, ...] = ()
-    #: The file and line of each route, by host and path.
+    #: The file and line where each route is defined, by route name such as ``shop.example.com/api``. The client uses
+    #: them to locate the managers' errors about a route.
     route_marks: Mapping[str, Mark] = {}

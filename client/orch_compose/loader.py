@@ -1,4 +1,8 @@
-"""The loader's entry points: turns files and environment variables into a stack."""
+"""The Compose loader's entry points, which turn stack files and environment variables into a stack's specs.
+
+`load_stack` does the whole job. Its two halves are `load_model`, which merges the files into one YAML tree, and
+`build_stack`, which converts that tree into specs.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,10 @@ __all__ = [
 
 
 class Model(NamedTuple):
-    """The merged and interpolated file, as printed by ``orch stack config``."""
+    """A stack's files merged into one interpolated YAML tree, with the context needed to convert it into specs.
+
+    The tree, ``root``, is what ``orch stack config`` prints.
+    """
 
     name: str
     root: MapNode
@@ -53,9 +60,9 @@ class Model(NamedTuple):
     warnings: tuple[Problem, ...]
     name_source: NameSource
     inactive_services: tuple[str, ...]
-    #: See `Report.origins`.
+    #: The interpolated values on each source line, so that errors can name their variables. See `Report.origins`.
     origins: Mapping[Mark | None, list[Origin]]
-    #: The keys of the secrets that builds name, including the builds of inactive services.
+    #: The keys of the secrets that are listed in any service's ``build.secrets``, including inactive services.
     build_secrets: frozenset[str]
 
 
@@ -64,12 +71,12 @@ class LoadOptions(NamedTuple):
 
     Args:
         directory: The base for relative paths, normally the directory of the first file.
-        environment: The client's environment.
-        stack: The name from the command line. If empty, `NameSource` lists the fallbacks.
+        environment: The client's environment variables.
+        stack: The stack name from the command line. If it is empty, the fallbacks in `NameSource` apply.
         profiles: The active profiles. ``*`` activates all. Defaults to ``COMPOSE_PROFILES``.
         env_files: The ``--env-file`` files in order. Defaults to ``.env`` in the base directory, if present.
-        names_after_file: Whether the first file's name can become the stack's name.
-        warnings: The warnings from choosing the files.
+        names_after_file: Whether the stack may be named after the first file, such as ``shop`` for ``shop.yml``.
+        warnings: Warnings that the caller collected while finding the files. They are included in the result.
     """
 
     directory: str
@@ -82,13 +89,15 @@ class LoadOptions(NamedTuple):
 
 
 def read_from_disk(path: str, limit: int) -> bytes:
-    """Reads up to ``limit + 1`` bytes, so that the caller can detect an oversized file."""
+    """Reads at most ``limit + 1`` bytes of a file. The extra byte lets the caller detect a file over the limit."""
     with open(path, "rb") as stream:
         return stream.read(limit + 1)
 
 
 def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> Model:
-    """Reads, interpolates, checks and merges the files.
+    """Parses, interpolates, validates and merges a stack's files into one YAML tree, and determines the stack's name.
+
+    Services whose profiles are not active are removed from the tree.
 
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
@@ -123,7 +132,9 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
 
 
 def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:
-    """Loads a stack from its files.
+    """Loads a stack's Compose files, and returns the specs to deploy with the images to build.
+
+    Later files override earlier ones. `read_file` reads the files that they refer to, such as env files and secrets.
 
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
@@ -135,9 +146,10 @@ def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
 def build_stack(
     model: Model, source: str, read_file: ReadFile = read_from_disk, *, check_only: bool = False
 ) -> LoadedStack:
-    """Turns a merged model into the stack's specs.
+    """Converts the merged YAML tree from `load_model` into the stack's specs and image builds.
 
-    With ``check_only``, a secret or config whose content is unavailable is a warning. Do not deploy the result.
+    `source` is the original text of the files, for the stack's history. With ``check_only``, a secret or config whose
+    content is unavailable causes a warning instead of an error, and the result must not be deployed.
 
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
@@ -168,7 +180,8 @@ def build_stack(
         else:
             spec.networks.append(networks[key])
     for key in sorted(project.used_volumes):
-        # A name with placeholders expands to many volumes, which nodes create. It is stored only for a policy.
+        # A name with placeholders expands to many volumes, which the nodes create. Such a volume needs a stored spec
+        # only if it has a policy, such as a backup.
         is_stored = has_policy(volumes[key]) or not has_placeholder(project.volumes[key].name)
         if is_stored and not project.volumes[key].external:
             spec.volumes.append(volumes[key])
@@ -215,7 +228,7 @@ def _stack_name(
     for root in roots:
         node = root.entries.get("name")
         if node is not None and not is_null(node):
-            # The whole file is interpolated later, and that reports any problem.
+            # Problems are discarded here, because they are reported when the whole file is interpolated later.
             replaced = interpolate(node, variables, "name", Report(), set())
             written = getattr(replaced, "text", "")
             mark = root.mark_of("name")
@@ -240,7 +253,11 @@ def _stack_name(
 def _warn_about_project_name(
     name: str, source: NameSource, variable: str, files: Sequence[SourceFile], report: Report
 ) -> None:
-    """Reports where Compose would use another name. Following it would rename running stacks and their volumes."""
+    """Warns if ``COMPOSE_PROJECT_NAME`` differs from the stack's name in a way that may surprise a Compose user.
+
+    This happens if ``name:`` in the file overrides the variable, which Compose does not allow, or if a file uses the
+    variable. orch only warns, because adopting Compose's rule would rename running stacks and their volumes.
+    """
     if variable in ("", name):
         return
     if source is NameSource.KEY and normalize_stack_name(variable) != name:
@@ -256,7 +273,11 @@ def _warn_about_project_name(
 def _active_services(
     root: MapNode, requested: frozenset[str], variables: Mapping[str, str], report: Report
 ) -> tuple[MapNode, list[str]]:
-    """Returns the file without the services whose profiles are inactive, and their keys. One warning lists them."""
+    """Removes the services whose profiles are not active, and returns (the remaining tree, the removed keys).
+
+    The active profiles are `requested`, or else those in ``COMPOSE_PROFILES``. A single warning lists the removed
+    services, and it is an error if no service remains.
+    """
     profiles = requested or frozenset(listed(variables, "COMPOSE_PROFILES"))
     top = MappingView(root, "", report)
     services = top.view("services").node
@@ -290,7 +311,7 @@ def _active_services(
         advice = did_you_mean(profile, known) or "check profiles: in the file"
         if requested:
             report.error(None, "--profile", what, "", advice)
-        else:  # one environment often serves several stacks
+        else:  # Only a warning, because one COMPOSE_PROFILES value is often shared by several stacks.
             report.warn(None, "COMPOSE_PROFILES", what, "", advice)
     if skipped:
         report.warn(

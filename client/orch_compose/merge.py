@@ -24,7 +24,10 @@ _PLAIN = supported(Shape.ANY)
 
 
 def merge_files(roots: list[MapNode]) -> MapNode:
-    """Merges the files in order. Values keep their original source locations."""
+    """Merges parsed stack files into one tree, with later files overriding earlier ones.
+
+    Values keep their original source locations.
+    """
     merged = _drop_reset(roots[0])
     for root in roots[1:]:
         merged = _merge_table(merged, root, TOP)
@@ -32,7 +35,10 @@ def merge_files(roots: list[MapNode]) -> MapNode:
 
 
 def merge_service(base: MapNode, later: MapNode) -> MapNode:
-    """Merges two definitions of a service, keeping the ``!reset`` tags of ``later`` for subsequent merges."""
+    """Merges the service definition `later` over `base`, as ``extends`` requires.
+
+    The ``!reset`` tags of `later` stay in the result, so that they also apply when the files are merged afterwards.
+    """
     return _with_resets(_merge_table(_drop_reset(base), later, SERVICE), later)
 
 
@@ -48,7 +54,7 @@ def _with_resets(merged: MapNode, later: MapNode) -> MapNode:
 
 
 def _drop_reset(node: MapNode) -> MapNode:
-    """Returns the mapping without entries tagged ``!reset``."""
+    """Returns a copy of a mapping without the entries tagged ``!reset``, including those in nested mappings."""
     entries: dict[str, Node] = {}
     for key, value in node.entries.items():
         if value.tag != RESET:
@@ -57,7 +63,10 @@ def _drop_reset(node: MapNode) -> MapNode:
 
 
 def _unmerged(node: Node) -> Node:
-    """Returns a value that is taken as a whole, so that its ``!reset`` tags have nothing to remove."""
+    """Prepares a value that is used whole instead of being merged, by dropping its entries tagged ``!reset``.
+
+    There is no earlier value for these tags to remove.
+    """
     return _drop_reset(node) if isinstance(node, MapNode) else node
 
 
@@ -110,7 +119,11 @@ def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Nod
 
 
 def _with_label_names_of(later: MapNode, base: MapNode) -> MapNode:
-    """Returns the earlier labels, with each renamed label under the name that the later ones have for it."""
+    """Returns the labels in `base`, with each renamed ``x-orch`` label under the name that `later` uses for it.
+
+    Such a label has an old and a new name. Aligning the names lets the later file override the earlier value, whichever
+    name each file uses.
+    """
     names = {name: name for name in base.entries}
     for label in SETTING_LABELS:
         earlier = written_label(label, base.entries)
@@ -167,7 +180,7 @@ def _absolute_target(item: Node, section: str) -> object:
 
 
 def _target_key(item: Node) -> object:
-    """Returns the container path of a volume, secret or config."""
+    """Returns the key by which a service's volume, secret or config entries are merged: the path in the container."""
     if isinstance(item, MapNode):
         return _text(item, "target") or _text(item, "source")
     if isinstance(item, ScalarNode):
@@ -179,7 +192,10 @@ def _target_key(item: Node) -> object:
 
 
 def _port_key(item: Node) -> object:
-    """Returns the merge key of a port: address, published port, target and protocol."""
+    """Returns the key by which ``ports`` entries are merged: (address, published port, target port, protocol).
+
+    A port range or an invalid entry is identified by its text instead.
+    """
     if isinstance(item, MapNode):
         return (
             _text(item, "host_ip") or _ANY_ADDRESS,
@@ -205,14 +221,17 @@ def _drivers_differ(base: Node, later: Node) -> bool:
 
 
 def _as_context(node: Node) -> Node:
-    """Converts ``build: path`` to the long syntax."""
+    """Converts the short syntax ``build: PATH`` to ``{context: PATH}``. Other nodes are returned unchanged."""
     if isinstance(node, ScalarNode):
         return MapNode({"context": node}, node.mark, {"context": node.mark})
     return node
 
 
 def as_pairs(node: Node) -> Node:
-    """Converts a list of ``NAME=value`` to a mapping. A bare name has a null value."""
+    """Converts a YAML list of ``NAME=value`` items to a mapping, in which a name without ``=`` has a null value.
+
+    A node that is not a list is returned unchanged.
+    """
     if not isinstance(node, ListNode):
         return node
     entries: dict[str, Node] = {}
@@ -226,7 +245,7 @@ def as_pairs(node: Node) -> Node:
 
 
 def _as_hosts(node: Node) -> Node:
-    """Converts a list of ``name:address`` to a mapping from names to lists of addresses."""
+    """Converts an ``extra_hosts`` list of ``name:address`` items to a mapping from names to lists of addresses."""
     if not isinstance(node, ListNode):
         return node
     hosts: dict[str, ListNode] = {}

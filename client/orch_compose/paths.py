@@ -13,7 +13,10 @@ from orch_model.volumes.drivers import FileSystem
 
 
 def rebase_project(root: MapNode, directory: str) -> MapNode:
-    """Returns the file with the paths of its services, volumes, secrets and configs resolved against ``directory``."""
+    """Returns a copy of a parsed file with its relative paths resolved against ``directory``.
+
+    This covers the paths in services, volumes, secrets and configs.
+    """
     files = each_named(lambda item: change_entries(item, {"file": partial(_absolute, directory)}))
     services = each_named(partial(rebase_service, directory=directory))
     volumes = each_named(lambda item: change_entries(item, {"driver_opts": partial(_bound_device, directory)}))
@@ -30,7 +33,7 @@ def _bound_device(directory: str, options: Node) -> Node:
 
 
 def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
-    """Returns a function that applies ``change`` to every definition in a section such as ``services``."""
+    """Returns a function that copies a section such as ``services``, applying ``change`` to each definition in it."""
 
     def apply(node: Node) -> Node:
         if not isinstance(node, MapNode):
@@ -57,7 +60,10 @@ def _absolute(directory: str, node: Node) -> Node:
 
 
 def rebase_service(service: MapNode, directory: str) -> MapNode:
-    """Returns the service with its relative paths made absolute."""
+    """Returns a copy of a service definition with its relative paths resolved against ``directory``.
+
+    This covers build contexts, env and label files, seccomp profiles and bind mounts.
+    """
     return change_entries(
         service,
         {
@@ -98,7 +104,10 @@ def _named_contexts(directory: str, node: Node) -> Node:
 
 
 def _path_after(separator: str, directory: str, node: Node) -> Node:
-    """Resolves the path after a separator, as in ``NAME=path``."""
+    """Resolves the relative path in a value such as ``NAME=path`` against `directory`.
+
+    The path is the part after the first `separator`. A URL or a ``service:`` reference is left unchanged.
+    """
     if not isinstance(node, ScalarNode):
         return node
     name, _, path = node.text.partition(separator)
@@ -117,7 +126,7 @@ def _security_option(directory: str, node: Node) -> Node:
 def _volume(directory: str, node: Node) -> Node:
     if isinstance(node, ScalarNode):
         source, colon, rest = node.text.partition(":")
-        if colon and source.startswith("."):  # any other source is absolute, starts with ~, or names a volume
+        if colon and source.startswith("."):  # Any other source is absolute, starts with ~, or names a volume.
             return _with_text(node, f"{_join(directory, source)}:{rest}")
     elif isinstance(node, MapNode):
         kind = node.entries.get("type")
@@ -138,6 +147,6 @@ def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
 
 
 def change_entries(node: MapNode, changes: dict[str, Callable[[Node], Node]]) -> MapNode:
-    """Returns a copy of the mapping with each function of ``changes`` applied to the value of its key."""
+    """Returns a copy of a YAML mapping with some values transformed. `changes` maps a key to the function to apply."""
     entries = {key: changes[key](value) if key in changes else value for key, value in node.entries.items()}
     return replace(node, entries=entries)

@@ -1,4 +1,7 @@
-"""Docker Compose's predefined variables, such as ``COMPOSE_PROFILES``. `docs/reference/compose.md` lists them all."""
+"""Handles Docker Compose's predefined environment variables, such as ``COMPOSE_PROFILES``.
+
+`docs/reference/compose.md` lists them all.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,16 @@ _IGNORED: Final = {
 
 
 def listed(variables: Mapping[str, str], name: str, separator: str = ",") -> list[str]:
-    """Returns the items of a variable that holds a list."""
+    """Splits the value of the environment variable `name` at `separator`, and returns the non-empty items."""
     return [item.strip() for item in variables.get(name, "").split(separator) if item.strip()]
 
 
 def is_dotenv_disabled(variables: Mapping[str, str]) -> bool:
-    """Returns the value of ``COMPOSE_DISABLE_ENV_FILE``. Raises `ComposeError` if it is not a Boolean."""
+    """Returns whether ``COMPOSE_DISABLE_ENV_FILE`` turns off the reading of ``.env``.
+
+    Raises:
+        ComposeError: The variable's value is not a Boolean.
+    """
     try:
         return parse_boolean(variables.get("COMPOSE_DISABLE_ENV_FILE") or "false")
     except ValueError as error:
@@ -30,7 +37,7 @@ def is_dotenv_disabled(variables: Mapping[str, str]) -> bool:
 
 
 def warn_about_ignored(variables: Mapping[str, str], report: Report) -> None:
-    """Warns about each variable that asks for something that orch does not do."""
+    """Adds a warning for each Compose variable that is set but ignored by orch, such as ``COMPOSE_REMOVE_ORPHANS``."""
     for name, advice in _IGNORED.items():
         if variables.get(name, "").lower() not in ("", "0", "f", "false", "n", "no"):
             report.warn(None, name, "it has no effect in orch", "", advice)

@@ -1,4 +1,7 @@
-"""Parses the top-level ``networks``, ``volumes``, ``secrets`` and ``configs``."""
+"""Parses a stack file's top-level ``networks``, ``volumes``, ``secrets`` and ``configs``.
+
+The results are recorded in a `Project`, where the service parsers look them up.
+"""
 
 from __future__ import annotations
 
@@ -36,28 +39,37 @@ from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpe
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
 
 DEFAULT_NETWORK: Final = "default"
-#: Stands for the content of a secret or config that only the cluster has. No text encodes to it.
+#: A placeholder for the data of a secret or config that keeps the content stored in the cluster. It is not valid UTF-8,
+#: so no text can be mistaken for it.
 KEPT_DATA: Final = b"\xffkept"
 
 _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
-#: Takes a path and a limit, and reads up to ``limit + 1`` bytes. Raises OSError.
+#: A function that takes a path and a size limit, and returns at most ``limit + 1`` bytes of the file, or raises
+#: OSError.
 ReadFile = Callable[[str, int], bytes]
 
 
 class Definition(NamedTuple):
-    """A top-level network, volume, secret or config, with its full name."""
+    """A network, volume, secret or config that is declared at the top level of a stack file.
+
+    ``name`` is the object's full name in the cluster, such as ``shop_data`` for the key ``data``.
+    """
 
     name: str
     external: bool
     labels: Mapping[str, str] = {}
-    #: The IP versions, 4 and 6, for which a network has a subnet.
+    #: For a network, the IP versions (4, 6 or both) for which the file gives a subnet.
     subnets: frozenset[int] = frozenset()
 
 
 @dataclass(slots=True)
 class Project:
-    """The context shared by a stack's services. The ``used_*`` sets are filled in as services are parsed."""
+    """The state that is shared while a stack's services are parsed: its variables, top-level objects and report.
+
+    The dicts of networks, volumes, secrets and configs are indexed by the objects' keys in the stack file. The
+    ``used_*`` sets collect the keys that services refer to, as the services are parsed.
+    """
 
     stack: str
     directory: str
@@ -68,16 +80,17 @@ class Project:
     volumes: dict[str, Definition] = field(default_factory=dict)
     secrets: dict[str, Definition] = field(default_factory=dict)
     secret_data: dict[str, bytes] = field(default_factory=dict, repr=False)
-    #: The secrets that builds name. Each has the reasons why its content is unavailable, which matter only on use.
+    #: The secrets that image builds use, by key. Each has its own report for errors about unavailable content, because
+    #: those errors matter only if the image is built or a service also uses the secret.
     build_secrets: dict[str, Report] = field(default_factory=dict)
     configs: dict[str, Definition] = field(default_factory=dict)
-    #: Volumes that bind a host directory, as (path, read-only).
+    #: The volumes whose driver options bind a host directory, as (host path, read-only) by key.
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
-    #: Volumes with driver options, or with a driver other than the local one.
+    #: The driver configuration, by key, of each volume that has driver options or a driver other than ``local``.
     volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
-    #: The attribute path of each route, by host and path.
+    #: The attribute path where each route is defined, by route name (host and path). It is used to detect duplicates.
     routes: dict[str, str] = field(default_factory=dict)
-    #: See `LoadedStack.route_marks`.
+    #: The file and line where each route is defined, by route name. See `LoadedStack.route_marks`.
     route_marks: dict[str, Mark] = field(default_factory=dict)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
@@ -92,16 +105,24 @@ class Project:
         return os.path.normpath(os.path.join(self.directory, text))
 
     def variables_at(self, node: Node | None) -> Mapping[str, str]:
-        """Returns the variables of the main or included project that defines a value."""
+        """Returns the environment variables that apply to a YAML value.
+
+        A value from an included file uses the variables of that file's project. Any other value uses the main
+        project's.
+        """
         return node.scope if isinstance(node, ScalarNode) and node.scope is not None else self.variables
 
     def labels(self, own: Mapping[str, str]) -> dict[str, str]:
-        """Returns ``own`` plus the stack's namespace label."""
+        """Returns the labels `own` plus ``com.docker.stack.namespace``, the label that names an object's stack."""
         return {**own, NAMESPACE_LABEL: self.stack}
 
 
 def _read_definition(view: MappingView, key: str, stack: str, *, placeholders: bool = False) -> Definition:
-    """Parses the fields common to top-level objects. ``placeholders`` allows a templated name."""
+    """Parses the name, ``external`` and labels of a top-level network, volume, secret or config.
+
+    The name defaults to ``<stack>_<key>``, or to the key alone for an external object. If `placeholders` is true, the
+    name may contain placeholders such as ``{{.Task.Slot}}``.
+    """
     external = view.get("external")
     name = view.text("name")
     is_external = False
@@ -137,7 +158,7 @@ def _reject_with_external(view: MappingView, item: Definition, keys: tuple[str, 
 
 
 def _warn_if_set(view: MappingView, keys: tuple[str, ...]) -> None:
-    """Warns about settings of an external object that Swarm ignores."""
+    """Warns about each of `keys` that is set on an external object, where it has no effect, as in Swarm."""
     for key in filter(view.has, keys):
         view.warn(key, "has no effect together with external", "orch does not modify external objects")
 
@@ -146,7 +167,10 @@ def _warn_if_set(view: MappingView, keys: tuple[str, ...]) -> None:
 
 
 def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]:
-    """Returns the network specs by key. The spec of an external network has only a name."""
+    """Parses the top-level ``networks``, records them in `project`, and returns their specs by key in the file.
+
+    The implicit ``default`` network is always included. The spec of an external network has only a name.
+    """
     specs = {}
     tables = dict(root.named("networks"))
     if DEFAULT_NETWORK not in tables:
@@ -155,7 +179,7 @@ def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]
     for _, service in root.named("services"):
         used.update([*dict(service.named("networks")), *service.strings("network_mode")])
     for key, table in tables.items():
-        # Swarm never creates an unused network, so mistakes in one are only warnings.
+        # Swarm never creates an unused network, so errors in its definition are downgraded to warnings.
         is_used = key in used or table.text("name") in used or f"{project.stack}_{key}" in used
         view = table if is_used else MappingView(table.node, table.path, Report())
         item = _read_definition(view, key, project.stack)
@@ -204,7 +228,10 @@ def _network_spec(view: MappingView, item: Definition, project: Project) -> Netw
 
 
 def _read_address_families(view: MappingView, spec: NetworkSpec) -> None:
-    """Enables IPv4 by default, and IPv6 if it is requested or has a subnet."""
+    """Reads a network's ``enable_ipv4`` and ``enable_ipv6`` into its spec, and reports conflicts with its subnets.
+
+    IPv4 is enabled by default. IPv6 is enabled if the file asks for it or gives an IPv6 subnet.
+    """
     subnets = {6 if ":" in pool.subnet else 4: pool.subnet for pool in spec.ipam.pools if pool.subnet}
     enabled = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
     for version, subnet in subnets.items():
@@ -285,7 +312,7 @@ def _address_text(view: MappingView, key: str) -> str:
 
 
 def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
-    """Returns the specs of the named volumes by key."""
+    """Parses the top-level ``volumes``, records them in `project`, and returns their specs by key in the file."""
     specs = {}
     for key, view in root.named("volumes"):
         item = _read_definition(view, key, project.stack, placeholders=True)
@@ -301,7 +328,10 @@ def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
 
 
 def _read_volume_driver(view: MappingView, key: str, project: Project) -> VolumeDriverConfig:
-    """Reads ``driver`` and ``driver_opts``. Volumes that bind a directory are added to `Project.bound_volumes`."""
+    """Returns the driver configuration from a top-level volume's ``driver`` and ``driver_opts``.
+
+    If the options bind a host directory, the volume is also added to `Project.bound_volumes`.
+    """
     name = view.text("driver", empty=True) or ""
     options = view.label_pairs("driver_opts")
     if not drivers.is_local_driver(name):
@@ -330,7 +360,7 @@ def _read_volume_driver(view: MappingView, key: str, project: Project) -> Volume
 
 
 def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
-    """Returns the secrets that the stack owns, including their data."""
+    """Parses the top-level ``secrets`` into `project`, and returns the specs, with data, of the non-external ones."""
     specs = []
     for key, view in root.named("secrets"):
         item, data = _read_secret_or_config(
@@ -352,7 +382,10 @@ def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
 def stored_secrets(
     secrets: Sequence[SecretSpec], services: Sequence[ServiceSpec], project: Project
 ) -> list[SecretSpec]:
-    """Returns the secrets without those that only builds use. Reports one that a service needs and cannot get."""
+    """Returns the secrets to store in the cluster, leaving out those that only image builds use.
+
+    If a service or route also uses a build secret whose content is unavailable, that error is reported now.
+    """
     used = {use.secret_name for service in services for use in secret_references(service.task.container)}
     used.update(use.name for service in services for use in route_secrets(service.endpoint.routes))
     stored = set()
@@ -366,7 +399,7 @@ def stored_secrets(
 
 
 def read_configs(root: MappingView, project: Project) -> list[ConfigSpec]:
-    """Returns the configs that the stack owns, including their data."""
+    """Parses the top-level ``configs`` into `project`, and returns the specs, with data, of the non-external ones."""
     specs = []
     for key, view in root.named("configs"):
         item, data = _read_secret_or_config(
@@ -397,9 +430,11 @@ def _read_secret_or_config(
     *,
     deferred: Report | None = None,
 ) -> tuple[Definition, bytes | None]:
-    """Parses a secret or config. The data is None if it is external or unavailable.
+    """Parses a top-level secret or config, reads its content, and returns (definition, content).
 
-    If there is a `deferred` report, it receives the errors about unavailable data.
+    The content is None if the object is external or invalid, or if the content is unavailable. `limit` is its maximum
+    size in bytes, and `sources` lists the keys that may provide it, such as ``file``. If `deferred` is given, errors
+    about unavailable content go to that report instead of the main one.
     """
     item = _read_definition(view, key, project.stack)
     if len(item.name) > defaults.SECRET_NAME_LENGTH:

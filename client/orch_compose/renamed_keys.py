@@ -1,7 +1,7 @@
-"""Gives the renamed keys in a stack file their new names. `orch_model.renamed_keys` lists them.
+"""Replaces the old names of renamed keys in a stack file with their new names.
 
-This happens in each file before ``extends`` and merging, so one file can override a key that another has under its old
-name.
+`orch_model.renamed_keys` lists the keys. Each file is converted before ``extends`` and merging, so that a file can
+override a key that another file has under its old name.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from orch_model.renamed_keys import current_key
 
 
 def with_current_keys(root: MapNode) -> MapNode:
-    """Returns a checked file with only the new names of keys. All renamed keys are below a service's ``x-orch``."""
+    """Returns a copy of a validated stack file in which each renamed key has its new name.
+
+    Only the ``x-orch`` settings of services are searched, because all renamed keys are there.
+    """
 
     def in_service(service: MapNode) -> Node:
         return change_entries(service, {"x-orch": lambda settings: _renamed(settings, X_ORCH)})
@@ -25,7 +28,10 @@ def with_current_keys(root: MapNode) -> MapNode:
 
 
 def _renamed(node: Node, table: Table) -> Node:
-    """Renames the keys of a mapping that `table` describes, and of the mappings and lists of mappings in it."""
+    """Returns a copy of a mapping with old key names replaced by new ones, including in nested mappings and lists.
+
+    `table` lists the mapping's valid keys. The old names are recorded in ``written_as``, for error messages.
+    """
     if not isinstance(node, MapNode):
         return node
     names = {current_key(written, table): written for written in node.entries}

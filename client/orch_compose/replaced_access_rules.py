@@ -1,4 +1,8 @@
-"""Warns where a later file or an extending service replaces protected routes with open ones, without ``!override``."""
+"""Warns when merging stack files silently removes the access rules from a service's routes.
+
+The routes in a later file or an extending service replace the earlier routes entirely, which could make a protected
+host public by accident. Tagging the new routes with ``!override`` suppresses the warning.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ _LABEL: Final = SETTINGS["routes"].label
 
 
 def merge_with_warnings(roots: list[MapNode], report: Report) -> MapNode:
-    """Like `merge_files`, with a warning for each service that loses its access rules."""
+    """Merges parsed stack files with `merge_files`, and warns about each service that loses its access rules."""
     merged = merge_files(roots[:1])
     for root in roots[1:]:
         before = MappingView(merged, "", report).view("services")
@@ -29,7 +33,15 @@ def merge_with_warnings(roots: list[MapNode], report: Report) -> MapNode:
 
 
 def warn_of_replaced_access_rules(service: MappingView, before: Node | None, after: Node | None) -> None:
-    """Checks one definition of a service, given what it was merged into and the result."""
+    """Warns if a merge has replaced a service's protected routes with routes that all lack access rules.
+
+    There is no warning if the new routes are tagged ``!override``.
+
+    Args:
+        service: The overriding definition of the service, where the warning is reported.
+        before: The definition that `service` was merged over, if there was one.
+        after: The result of the merge.
+    """
     earlier = next(filter(None, _access_rule_marks(before)), None)
     remaining = _access_rule_marks(after) if earlier else []
     if not remaining or any(remaining):
@@ -47,8 +59,8 @@ def warn_of_replaced_access_rules(service: MappingView, before: Node | None, aft
 
 
 def _access_rule_marks(node: Node | None) -> list[Mark | None]:
-    """Returns for each route of a service where its access rules are, if it has any."""
-    service = MappingView(node, "", Report())  # mistakes are reported when the service is read
+    """Returns one item per route of a service definition: the route's location if it has access rules, or else None."""
+    service = MappingView(node, "", Report())  # Errors are discarded here, and reported when the service is parsed.
     settings = service.view("x-orch")
     if settings.has("routes"):
         return [route.mark if _has_access_rules(route) else None for route, _ in settings.items("routes")]

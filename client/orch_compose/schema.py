@@ -1,4 +1,4 @@
-"""The types in which `orch_compose.attributes` describes each Compose attribute."""
+"""The types and constructors that `orch_compose.attributes` uses to describe each Compose attribute."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 
 class Support(enum.Enum):
-    """The level of support for an attribute."""
+    """How orch treats a Compose attribute: it is supported, silently ignored, ignored with a warning, or refused."""
 
     SUPPORTED = "supported"
     ACCEPTED = "accepted, no effect"
@@ -17,7 +17,7 @@ class Support(enum.Enum):
 
 
 class Shape(enum.Flag):
-    """The YAML types that a value may have."""
+    """The YAML types that an attribute's value may have. Flags are combined to allow several types."""
 
     SCALAR = enum.auto()  # a single value
     LIST = enum.auto()  # a list of scalars
@@ -30,7 +30,7 @@ class Shape(enum.Flag):
 
 
 class Merge(enum.Enum):
-    """The rule for merging a value with the one from an earlier file."""
+    """The rule for merging an attribute's value in a later stack file with its value in an earlier file."""
 
     DEFAULT = "replace scalars, merge mappings by key, concatenate lists without duplicates"
     REPLACE = "the later one replaces the earlier"
@@ -40,7 +40,10 @@ class Merge(enum.Enum):
 
 
 class Attribute(NamedTuple):
-    """A row of the table. ``note`` appears in messages and in the documentation."""
+    """The description of one Compose attribute: its level of support, allowed YAML types and merge rule.
+
+    ``note`` appears in messages and in the documentation. ``children`` describes the attribute's nested keys.
+    """
 
     support: Support
     shape: Shape
@@ -60,22 +63,22 @@ ANY: Final = Shape.ANY
 def supported(
     shape: Shape = SCALAR, note: str = "", children: Table | None = None, merge: Merge = Merge.DEFAULT
 ) -> Attribute:
-    """Declares a supported attribute."""
+    """Returns the table entry for a Compose attribute that orch supports."""
     return Attribute(Support.SUPPORTED, shape, note, children, merge)
 
 
 def accept(note: str, shape: Shape = ANY) -> Attribute:
-    """Declares an attribute that is accepted but has no effect."""
+    """Returns the table entry for a Compose attribute that orch accepts and silently ignores."""
     return Attribute(Support.ACCEPTED, shape, note)
 
 
 def warn(note: str, shape: Shape = ANY) -> Attribute:
-    """Declares an attribute that is ignored with a warning."""
+    """Returns the table entry for a Compose attribute that orch ignores with a warning. `note` gives the reason."""
     return Attribute(Support.WARNED, shape, note)
 
 
 def reject(note: str) -> Attribute:
-    """Declares an attribute that is rejected by design."""
+    """Returns the table entry for a Compose attribute that orch deliberately refuses. `note` is the error's hint."""
     return Attribute(Support.REFUSED, ANY, note)
 
 
@@ -83,7 +86,10 @@ EXTENSION: Final = accept("extension fields are ignored")
 
 
 def find(table: Table, key: str) -> Attribute | None:
-    """Returns the row for ``key``. Unlisted ``x-`` keys share one row."""
+    """Looks up a key in a table of attributes, and returns None if the key is unknown.
+
+    Any ``x-`` key that the table does not list is accepted as an extension field.
+    """
     if key not in table and key.startswith("x-"):
         return table.get("x-", EXTENSION)
     return table.get(key)

@@ -41,7 +41,10 @@ class SourceFile(NamedTuple):
 
 
 class SourceReader:
-    """Reads the files of one stack. Problems go to the report; any method may raise them as a ``ComposeError``."""
+    """Reads, parses and merges the files of one stack, including those named by ``extends`` and ``include``.
+
+    Errors are added to the report, and any method may raise the collected errors as a ``ComposeError``.
+    """
 
     def __init__(self, read_file: ReadFile, report: Report) -> None:
         self._read_file = read_file
@@ -52,20 +55,29 @@ class SourceReader:
         self._including: list[str] = []
 
     def parse(self, file: SourceFile) -> MapNode | None:
-        """Parses a file's YAML. Returns None after an error."""
+        """Parses a stack file's YAML into a tree.
+
+        Returns None after reporting that the file is invalid or too large.
+        """
         mark = Mark(file.name, 1)
         if not self._fits(len(file.text), mark):
             return None
         return read_yaml(valid_text(file.text, mark, "", self._report), file.name, self._report, self._budget)
 
     def parse_all(self, files: Sequence[SourceFile]) -> list[MapNode]:
-        """Returns the trees of the files that can be parsed."""
+        """Parses several stack files and returns their YAML trees.
+
+        A file that cannot be parsed is reported and skipped.
+        """
         return [root for root in map(self.parse, files) if root is not None]
 
     def variables(
         self, directory: str, env_files: Sequence[SourceFile], environment: Mapping[str, str]
     ) -> dict[str, str]:
-        """Returns ``environment`` on top of the env files, which default to ``.env`` in ``directory``."""
+        """Returns the variables for interpolation: those in the env files, overridden by `environment`.
+
+        If `env_files` is empty, ``.env`` in `directory` is read if it exists.
+        """
         values: dict[str, str] = {}
         for file in env_files or self._dotenv(directory):
             try:
@@ -77,7 +89,10 @@ class SourceReader:
         return {**values, **environment}
 
     def combine(self, parsed: Sequence[MapNode], directory: str, variables: Mapping[str, str]) -> MapNode:
-        """Interpolates, checks and merges the files of one project, with paths relative to ``directory``."""
+        """Interpolates, validates and merges the parsed files of one project into a single tree.
+
+        ``include`` and ``extends`` are resolved, with their paths relative to ``directory``.
+        """
 
         def check(root: MapNode) -> MapNode:
             replaced = interpolate(root, variables, "", self._report, self._warned_variables)
@@ -103,7 +118,10 @@ class SourceReader:
         return merge_with_warnings(layers, self._report)
 
     def _included(self, root: MapNode, directory: str, variables: Mapping[str, str]) -> MapNode | None:
-        """Returns the definitions of all projects that ``root`` includes, or None if it includes none."""
+        """Loads the projects in a file's ``include``, and returns their merged definitions.
+
+        Returns None if the file includes nothing.
+        """
         projects = []
         seen: dict[str, dict[str, Node]] = {}
         for node, where in MappingView(root, "", self._report).items("include"):
@@ -147,7 +165,7 @@ class SourceReader:
         self._including.pop()
         project = change_entries(project, {"services": each_named(partial(_make_explicit, own_variables))})
         for scalar in iter_scalars(project):
-            if scalar.scope is None:  # a value from a nested include keeps the variables of its own project
+            if scalar.scope is None:  # A value from a nested include keeps the variables of its own project.
                 scalar.scope = own_variables
         return rebase_project(project, project_dir)
 
@@ -202,7 +220,11 @@ class SourceReader:
 
 
 def _without_repeats(section: MappingView, seen: dict[str, Node]) -> MapNode:
-    """Drops the definitions that an earlier include has too, as when two files include the same third one."""
+    """Returns a section of an included file without the definitions that an earlier include has provided identically.
+
+    This happens when two files include the same third file. `seen` collects the first definition of each name. A
+    different definition of the same name is kept, with a warning that the two are merged.
+    """
     new = {}
     for name, item in section.node.entries.items():
         first = seen.setdefault(name, item)
@@ -215,7 +237,11 @@ def _without_repeats(section: MappingView, seen: dict[str, Node]) -> MapNode:
 
 
 def _make_explicit(variables: Mapping[str, str], service: MapNode) -> MapNode:
-    """Resolves an included service's bare variables and default build context against its own project."""
+    """Returns a copy of an included service with the values filled in that depend on its own project.
+
+    Environment variables and build arguments without a value are looked up in `variables`, and a missing build context
+    becomes ``.``. After merging, they would be resolved against the including project instead.
+    """
 
     def fill(node: Node) -> Node:
         pairs = as_pairs(node)

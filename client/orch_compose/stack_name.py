@@ -14,7 +14,7 @@ _GENERIC_FILES = frozenset({"stack", "docker-stack", "compose", "docker-compose"
 
 
 class NameSource(enum.StrEnum):
-    """Where the name of a stack comes from, in order of precedence."""
+    """The possible sources of a stack's name, from the highest precedence to the lowest."""
 
     COMMAND_LINE = "the command line"
     KEY = "`name:` in the file"
@@ -33,17 +33,21 @@ def stack_name_problem(name: str) -> str:
 
 
 def normalize_stack_name(text: str) -> str:
-    """Converts to lower case and drops invalid characters, as Docker Compose does with project names."""
+    """Converts text to a stack name by lowercasing it and dropping invalid characters, as Compose does for projects."""
     return re.sub(r"[^a-z0-9_-]", "", text.lower()).lstrip("_-")
 
 
 def directory_stack_name(directory: str) -> str:
-    """Derives a stack name from a directory."""
+    """Derives a stack name from the last component of a directory's path, normalised and cut to the maximum length."""
     return normalize_stack_name(os.path.basename(os.path.abspath(directory)))[: defaults.STACK_NAME_LENGTH]
 
 
 def file_stack_name(path: str) -> str:
-    """Derives a stack name from a file: ``shop`` for ``shop.yml``. Generic names and pipes give an empty string."""
+    """Derives a stack name from the name of a stack file, such as ``shop`` for ``shop.yml``.
+
+    Returns "" for a generic name such as ``compose.yml``, and for a path without a YAML or JSON extension, such as a
+    pipe.
+    """
     stem, extension = os.path.splitext(os.path.basename(path).lower())
     if extension not in (".yml", ".yaml", ".json") or stem.partition(".")[0] in _GENERIC_FILES:
         return ""

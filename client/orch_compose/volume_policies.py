@@ -1,4 +1,4 @@
-"""Reads the keys under a volume's ``x-orch``, and the labels that are equivalent to them."""
+"""Parses a volume's policies, such as ``backup``, from its ``x-orch`` keys or their equivalent labels."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from orch_proto.specs_pb2 import VolumeSpec
 
 
 def read_policies(volume: MappingView, spec: VolumeSpec) -> None:
-    """Adds the policies to a spec that has Compose's own attributes. A label applies if its key is missing."""
+    """Adds a volume's ``x-orch`` policies, such as ``backup``, to `spec`, and reports invalid ones.
+
+    `spec` must already have the standard Compose attributes. If a policy's key is missing, its equivalent label applies
+    instead. The policy labels are removed from the spec in either case.
+    """
     for policy in POLICIES:
         _read_policy(volume, spec, policy)
     extension = volume.view("x-orch")
@@ -23,7 +27,8 @@ def read_policies(volume: MappingView, spec: VolumeSpec) -> None:
 
 def _read_policy(volume: MappingView, spec: VolumeSpec, policy: Policy) -> None:
     extension = volume.view("x-orch")
-    label = spec.annotations.labels.get(policy.label)  # `pop` returns "" for a missing key
+    # Use `get`, because protobuf's `pop` returns "" for a missing key.
+    label = spec.annotations.labels.get(policy.label)
     spec.annotations.labels.pop(policy.label, None)
     scalar = extension.scalar(policy.name)
     if scalar is not None and isinstance(scalar.value, bool):

@@ -1,4 +1,4 @@
-"""Converts the cluster and its settings to and from Docker's form."""
+"""Converts the cluster and its settings to and from the JSON of Docker's ``/swarm`` endpoints."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster
 from orch_proto.specs_pb2 import ClusterSpec
 
-#: These cannot be changed. A tick is the interval between two Raft heartbeats.
+#: orch's Raft settings in Docker's format. They cannot be changed. A tick is the interval between two Raft heartbeats.
 _RAFT: Final = {
     "SnapshotInterval": defaults.SNAPSHOT_INTERVAL_ENTRIES,
     "KeepOldSnapshots": 0,
@@ -22,7 +22,7 @@ _RAFT: Final = {
 
 
 def tls_info(cluster: Cluster) -> Json:
-    """Describes the cluster's root CA."""
+    """Returns Docker's ``TLSInfo`` object, with the certificate, subject and public key of the cluster's root CA."""
     root = cluster.root_ca
     return {
         "TrustRoot": root.certificate_pem.decode(),
@@ -57,7 +57,9 @@ def cluster_document(cluster: Cluster) -> Json:
 
 
 def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
-    """Returns the stored spec with the settings that a request contains. Autolock has its own call.
+    """Returns a copy of the `stored` cluster spec, updated with the settings in a Docker swarm spec.
+
+    Settings that the request omits are kept. Autolock is not read here, because a separate API call changes it.
 
     Raises:
         InvalidDocumentError: A setting is not valid or not supported.
@@ -81,7 +83,7 @@ def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
 
 
 def _duration_ms(document: Document, key: str) -> int:
-    return -(-document.integer(key) // NS_PER_MS)  # rounded up, because 0 means no change
+    return -(-document.integer(key) // NS_PER_MS)  # Round up, because a result of 0 would mean "no change".
 
 
 def _refuse_unsupported(document: Document, name: str) -> None:

@@ -1,4 +1,4 @@
-"""The filters of ``docker ps``, and the containers that they select."""
+"""Implements the filters of ``docker ps``: the valid filter keys, and the matching of containers against them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ CONTAINER_FILTERS: Final = {
 
 
 async def created_between(filters: Filters, tasks: list[Task], find: Callable[[str], Awaitable[Task]]) -> list[Task]:
-    """Applies the filters ``since`` and ``before``. `find` looks up the containers that they name."""
+    """Returns the tasks that were created after the container in the filter ``since`` and before that in ``before``.
+
+    `find` returns the task for a container's name or ID. If a filter is given several times, its last value applies.
+    """
     if since := filters.values("since"):
         since_ms = created_at_ms(await find(since[-1]))
         tasks = [task for task in tasks if created_at_ms(task) > since_ms]
@@ -35,7 +38,10 @@ async def created_between(filters: Filters, tasks: list[Task], find: Callable[[s
 
 
 def container_matches(filters: Filters, container: DescribedContainer, summary: Json) -> bool:
-    """Returns whether a container with this `summary` passes the filters, except ``name``, ``before`` and ``since``."""
+    """Returns whether a container passes the ``docker ps`` filters other than ``name``, ``before`` and ``since``.
+
+    `summary` is the container's list entry, from `DescribedContainer.summary`.
+    """
     task = container.task
     endpoints = summary["NetworkSettings"]["Networks"]
     volumes = {mount.get(key) for mount in summary["Mounts"] for key in ("Name", "Source", "Destination")}

@@ -1,4 +1,7 @@
-"""The state of a task's container in Docker's terms. That of a standalone container spans its runs."""
+"""Derives Docker's container state, such as ``running`` or ``exited``, and the exit code from an orch task.
+
+A standalone container may be restarted several times, so its state also takes its earlier runs into account.
+"""
 
 from typing import Final
 
@@ -31,7 +34,7 @@ def is_restarting(task: Task) -> bool:
 
 
 def container_state(task: Task) -> str:
-    """Returns ``created``, ``running``, ``paused``, ``restarting`` or ``exited``."""
+    """Returns a task's Docker container state: ``created``, ``running``, ``paused``, ``restarting`` or ``exited``."""
     if is_restarting(task):
         return "restarting"
     if task.status.container.container_id and not has_ended(task):
@@ -41,12 +44,16 @@ def container_state(task: Task) -> str:
 
 
 def is_running(task: Task) -> bool:
-    """Returns whether the container has processes, which may be paused."""
+    """Returns whether a task's container is running. A paused container counts as running."""
     return container_state(task) in {"running", "paused"}
 
 
 def exit_code(task: Task) -> int:
-    """Returns the latest exit status. As in Docker, it is 0 while the container runs, and 255 if it was lost."""
+    """Returns the exit code that Docker's API shows for a task's container.
+
+    As in Docker, it is 0 while the container runs, and 255 if the container ended without a recorded exit code. It is
+    128 for a standalone container that failed to start.
+    """
     status = last_run(task)
     failed_to_start = task.status.error and not task.status.HasField("container")
     if failed_to_start and is_standalone(task):

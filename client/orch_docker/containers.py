@@ -1,4 +1,4 @@
-"""Describes a task as a Docker container. Performs no I/O."""
+"""Builds the JSON that presents a task as a container in ``docker ps`` and ``docker inspect``. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _ACCESS_LABELS: Final = (ROLE_LABEL, *all_names(TEAM_LABEL))
 
 
 def swarm_labels(task: Task) -> dict[str, str]:
-    """Returns the labels that Swarm adds to the container of a task."""
+    """Returns the ``com.docker.swarm.*`` labels that Swarm puts on a task's container, or none if it is standalone."""
     if is_standalone(task):
         return {}
     return {
@@ -61,29 +61,36 @@ def swarm_labels(task: Task) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class DescribedContainer:
-    """A task and everything else that its description needs."""
+    """A task together with its node, networks and image, from which Docker's container JSON is built.
+
+    `summary` returns the entry for ``docker ps``, and `details` returns the result of ``docker inspect``.
+    """
 
     task: Task
     node: NodeFacts
-    #: The networks by their stored IDs.
+    #: The networks by the IDs that tasks store, which may differ from the IDs that Docker clients are shown.
     networks: Mapping[str, Network]
     image_id: str
-    #: The ``config`` object of the image. Empty if the image is gone.
+    #: The ``config`` object of the image's configuration. It is empty if the image no longer exists.
     image: Document
-    #: Where the node keeps its volumes, if that is known.
+    #: The directory in which the node keeps its volumes, or "" if it is not known.
     volume_directory: str = ""
     node_address: str = ""
 
     @property
     def labels(self) -> dict[str, str]:
-        """The labels of the image, the container and Swarm."""
-        # A copy of the container must not take its rights from the image.
+        """The container's labels: those of the image, overridden by the container's own and then by Swarm's."""
+        # Hide the image's labels that grant access to the Docker socket. A client that recreates the container copies
+        # these labels into its request, and the image must not be able to grant itself access that way.
         inherited = {key: text for key, text in self.image.mapping("Labels").items() if key not in _ACCESS_LABELS}
         return {**inherited, **self.task.spec.container.labels, **swarm_labels(self.task)}
 
     @property
     def mounts(self) -> list[Mount]:
-        """The mounts of the container and its image, with the names of anonymous volumes. ``Tmpfs`` is left out."""
+        """The container's mounts and the volumes that its image declares, with placeholders expanded.
+
+        Anonymous volumes have their generated names. Mounts that belong in ``HostConfig.Tmpfs`` are left out.
+        """
         task = self.task
         mounts = {}
         for original in task.spec.container.mounts:
@@ -99,7 +106,7 @@ class DescribedContainer:
 
     @property
     def health(self) -> str:
-        """``none``, ``starting``, ``healthy`` or ``unhealthy``."""
+        """The container's health status in Docker's terms: ``none``, ``starting``, ``healthy`` or ``unhealthy``."""
         status = self.task.status
         has_command = self._healthcheck().get("Test", ["NONE"]) != ["NONE"]
         is_checked = has_command or has_port_check(self.task.spec.container.healthcheck)
@@ -108,7 +115,10 @@ class DescribedContainer:
         return enum_word(HealthState, status.health.state)
 
     def summary(self, now_ms: int) -> Json:
-        """Returns the container's entry in a list."""
+        """Returns the container's entry in ``GET /containers/json``, which ``docker ps`` shows.
+
+        `now_ms` is the current Unix time, used for the uptime in the status text.
+        """
         task = self.task
         return {
             "Id": container_id(task),
@@ -127,7 +137,7 @@ class DescribedContainer:
         }
 
     def details(self) -> Json:
-        """Returns the response to an inspect request."""
+        """Returns the container's JSON for ``GET /containers/{id}/json``, which ``docker inspect`` shows."""
         task = self.task
         words = self._entrypoint() + self._command()
         path, *arguments = words or [""]
@@ -177,7 +187,7 @@ class DescribedContainer:
         ports = published_ports(self.task)
         for name in self._exposed():
             number, _, protocol = name.partition("/")
-            is_port = is_decimal(number) and int(number) < 2**16  # an image can expose any text
+            is_port = is_decimal(number) and int(number) < 2**16  # An image's ExposedPorts may contain any text.
             if is_port and name not in bound:
                 ports.append({"PrivatePort": int(number), "Type": protocol or "tcp"})
         return ports

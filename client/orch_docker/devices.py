@@ -1,4 +1,4 @@
-"""Converts between Docker's ``DeviceRequests`` and orch's."""
+"""Converts requests for GPUs and other CDI devices between Docker's ``DeviceRequests`` and orch's specs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from orch_proto.types_pb2 import DeviceRequest
 
 
 def read_device_requests(host: Document, container: ContainerSpec) -> None:
-    """Adds the requests in a ``HostConfig``. Some clients send CDI names as ``Devices``, so read those first.
+    """Adds the ``DeviceRequests`` of a Docker ``HostConfig``, such as requests for GPUs, to a container spec.
+
+    Some clients send CDI names in ``Devices`` instead, and these are converted to requests too. The caller must
+    therefore have read ``Devices`` into the spec already.
 
     Raises:
         InvalidDocumentError: A request is not valid.
@@ -34,12 +37,12 @@ def _requests(item: Document) -> Iterator[DeviceRequest]:
             capabilities = list(map(str, first))
         case _:
             capabilities = []
-    if count or ids:  # as in Docker, a count of 0 asks for nothing
+    if count or ids:  # As in Docker, a count of 0 without IDs requests no devices.
         yield from parse_request(item.text("Driver"), count, ids, capabilities)
 
 
 def device_request_document(request: DeviceRequest) -> Json:
-    """Returns an entry of ``DeviceRequests``."""
+    """Converts a request for GPUs or CDI devices to an entry of Docker's ``HostConfig.DeviceRequests``."""
     driver = next((name for name, kind in GPU_DRIVERS.items() if kind == request.kind), request.kind)
     if request.kind and request.names:
         ids = [f"{request.kind}={name}" for name in request.names]

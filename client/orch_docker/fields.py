@@ -1,4 +1,8 @@
-"""Building blocks for tables that map protobuf fields to Docker's JSON, in both directions."""
+"""Building blocks for tables that map protobuf fields to Docker's JSON, in both directions.
+
+A table is a tuple of `JsonField`, which `read_fields` and `write_fields` apply. In the functions that create a
+`JsonField`, `key` is the JSON key and `name` is the name of the protobuf field.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,12 @@ NS_PER_MS: Final = 10**6
 
 @dataclass(frozen=True, slots=True)
 class JsonField:
-    """One key of a JSON object."""
+    """The two-way conversion between one key of a Docker JSON object and the fields of a protobuf message."""
 
     key: str
-    #: Returns the key's value for a message, or None to omit the key.
+    #: Takes a protobuf message, and returns the key's JSON value, or None to omit the key.
     write: Callable[[Any], object]
-    #: Sets a message's fields from the object that may contain the key.
+    #: Takes the JSON object and a protobuf message, and sets the message's fields from the key, which may be absent.
     read: Callable[[Document, Any], None]
 
 
@@ -26,7 +30,7 @@ FieldTable = tuple[JsonField, ...]
 
 
 def write_fields(table: FieldTable, message: Any) -> Json:
-    """Returns the JSON object for a message."""
+    """Converts a protobuf message to a Docker JSON object, using the field mappings in `table`."""
     document = {}
     for field in table:
         value = field.write(message)
@@ -36,7 +40,7 @@ def write_fields(table: FieldTable, message: Any) -> Json:
 
 
 def read_fields(table: FieldTable, body: Document, message: Any) -> None:
-    """Fills an empty message from a JSON object."""
+    """Sets the fields of an empty protobuf message from a Docker JSON object, using the field mappings in `table`."""
     for field in table:
         field.read(body, message)
 
@@ -54,22 +58,28 @@ def _scalar(key: str, name: str, get: Callable[[Document, str], object], *, alwa
 
 
 def text(key: str, name: str) -> JsonField:
-    """Maps a string."""
+    """Returns a `JsonField` that maps a JSON key to a protobuf string field. An empty string is omitted from JSON."""
     return _scalar(key, name, Document.text, always=False)
 
 
 def flag(key: str, name: str, *, always: bool = False) -> JsonField:
-    """Maps a Boolean. False is omitted unless `always` is set."""
+    """Returns a `JsonField` that maps a JSON key to a protobuf Boolean. False is omitted unless `always` is true."""
     return _scalar(key, name, Document.flag, always=always)
 
 
 def integer(key: str, name: str, low: int = 0, high: int = 2**63 - 1, *, always: bool = False) -> JsonField:
-    """Maps an integer for which 0 means unset. It is omitted unless `always` is set."""
+    """Returns a `JsonField` that maps a JSON key to a protobuf integer field in which 0 means unset.
+
+    A value that is read must be from `low` to `high`. 0 is omitted from the JSON unless `always` is true.
+    """
     return _scalar(key, name, lambda body, _: body.integer(key, low, high), always=always)
 
 
 def ratio(key: str, name: str) -> JsonField:
-    """Maps a number from 0 to 1. Zero is written without a fraction, as Go does."""
+    """Returns a `JsonField` that maps a JSON key to a protobuf float from 0 to 1.
+
+    Zero is written as ``0`` instead of ``0.0``, as Go does.
+    """
     return JsonField(
         key,
         lambda message: getattr(message, name) or 0,
@@ -78,7 +88,10 @@ def ratio(key: str, name: str) -> JsonField:
 
 
 def defaulted(key: str, name: str, default: int, high: int = 2**63 - 1) -> JsonField:
-    """Maps an optional integer that Docker always shows."""
+    """Returns a `JsonField` for an optional protobuf integer whose key Docker always includes in its JSON.
+
+    `default` is written if the protobuf field is unset, and stored if the JSON key is absent.
+    """
     return JsonField(
         key,
         lambda message: getattr(message, name) if message.HasField(name) else default,
@@ -87,14 +100,15 @@ def defaulted(key: str, name: str, default: int, high: int = 2**63 - 1) -> JsonF
 
 
 def duration(key: str, name: str, *, optional: bool = False, always: bool = False, remainder: str = "") -> JsonField:
-    """Maps milliseconds to Docker's nanoseconds.
+    """Returns a `JsonField` that maps a Docker duration in nanoseconds to a protobuf field in milliseconds.
 
     Args:
         key: the JSON key.
-        name: the field with the milliseconds.
-        optional: 0 differs from unset.
-        always: 0 is not omitted.
-        remainder: the field that keeps a fraction of a millisecond. Without one, durations are at least 1 ms.
+        name: the protobuf field with the milliseconds.
+        optional: whether the field distinguishes 0 from unset, so that an explicit 0 is kept in both directions.
+        always: whether to write the key even if the duration is 0.
+        remainder: the protobuf field that keeps the nanoseconds beyond the whole milliseconds. Without such a field, a
+            non-zero duration is stored as at least 1 ms.
     """
 
     def write(message: Any) -> int | None:
@@ -119,7 +133,11 @@ def duration(key: str, name: str, *, optional: bool = False, always: bool = Fals
 
 
 def choice(key: str, name: str, enum: Any, default: str) -> JsonField:
-    """Maps an enum whose value 0 is ``UNSPECIFIED`` to words such as ``on-failure``."""
+    """Returns a `JsonField` that maps Docker's words, such as ``on-failure``, to the values of a protobuf enum.
+
+    The words are derived from the enum's names, and its value 0 must be ``UNSPECIFIED``. The word `default` is used for
+    that value and for an absent key.
+    """
     prefix = enum.Name(0).removesuffix("UNSPECIFIED")
     words = {number: word.removeprefix(prefix).lower().replace("_", "-") for word, number in enum.items() if number}
     numbers = {word: number for number, word in words.items()}
@@ -134,7 +152,10 @@ def choice(key: str, name: str, enum: Any, default: str) -> JsonField:
 
 
 def texts(key: str, name: str) -> JsonField:
-    """Maps a list of strings."""
+    """Returns a `JsonField` that maps a JSON array of strings to a repeated protobuf field.
+
+    An empty list is omitted.
+    """
 
     def read(body: Document, message: Any) -> None:
         if values := body.texts(key):
@@ -144,7 +165,7 @@ def texts(key: str, name: str) -> JsonField:
 
 
 def mapping(key: str, name: str) -> JsonField:
-    """Maps a map of strings."""
+    """Returns a `JsonField` that maps a JSON object of strings, such as labels, to a protobuf map field."""
     return JsonField(
         key,
         lambda message: dict(sorted(getattr(message, name).items())) or None,
@@ -153,7 +174,10 @@ def mapping(key: str, name: str) -> JsonField:
 
 
 def child(key: str, name: str, *table: JsonField, always: bool = False) -> JsonField:
-    """Maps a nested message. With `always`, an absent one is read and written like an empty one."""
+    """Returns a `JsonField` that maps a nested JSON object to a nested protobuf message, whose fields `table` maps.
+
+    If `always` is true, an absent object or message is treated as an empty one instead of being skipped.
+    """
 
     def write(message: Any) -> Json | None:
         return write_fields(table, getattr(message, name)) if always or message.HasField(name) else None
@@ -166,7 +190,7 @@ def child(key: str, name: str, *table: JsonField, always: bool = False) -> JsonF
 
 
 def children(key: str, name: str, *table: JsonField) -> JsonField:
-    """Maps a list of messages."""
+    """Returns a `JsonField` that maps a JSON array of objects to repeated protobuf messages, using `table` for each."""
 
     def read(body: Document, message: Any) -> None:
         for item in body.children(key):
@@ -176,7 +200,10 @@ def children(key: str, name: str, *table: JsonField) -> JsonField:
 
 
 def group(key: str, *table: JsonField, when: Callable[[Any], object] = lambda _message: True) -> JsonField:
-    """Maps fields of one message to a nested Docker object. `when` decides whether that object is written."""
+    """Returns a `JsonField` for fields that Docker nests in an object, but orch keeps directly in the parent message.
+
+    `table` maps the fields. The object is written only if `when` returns true for the message.
+    """
     return JsonField(
         key,
         lambda message: write_fields(table, message) if when(message) else None,
@@ -185,7 +212,10 @@ def group(key: str, *table: JsonField, when: Callable[[Any], object] = lambda _m
 
 
 def refused(key: str, reason: str) -> JsonField:
-    """Refuses an object that orch cannot honour."""
+    """Returns a `JsonField` for a Docker object that orch does not support.
+
+    Reading raises `InvalidDocumentError` with `reason` if the object has any non-empty value. The key is never written.
+    """
 
     def read(body: Document, _message: Any) -> None:
         if any(body.child(key).raw.values()):

@@ -1,4 +1,4 @@
-"""Docker's filters, as the Docker API and the ``--filter`` option of the command line take them."""
+"""Parses and evaluates Docker-style filters, for the Docker API and the command line's ``--filter`` option."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from orch_support.errors import ExplainedError
 from orch_support.units import parse_time_ms
 
 _MAX_PATTERN_LENGTH: Final = 256
-#: For all name filters of a request together.
+#: The maximum estimated matching cost (see `_cost`) of all name filters in one request.
 _MAX_PATTERN_COST: Final = 512
 _REPETITION_COST: Final = 32
 _REPEATED_GROUP: Final = re.compile(r"\)[*+{]")
-#: Every ``(?``, such as a lookahead, except ``(?i)`` and ``(?:``.
+#: Matches the regex extensions that are refused, such as lookaheads: every ``(?`` except ``(?i)`` and ``(?:``.
 _SPECIAL_GROUP: Final = re.compile(r"\(\?(?!i\)|:)")
 
-#: The keys that a list accepts, each with its valid values. A key without values accepts any.
+#: The filter keys that a list request accepts, each with its valid values. An empty sequence allows any value.
 FilterKeys = Mapping[str, Sequence[str]]
 
 
 class InvalidFilterError(ExplainedError):
-    """A filter is malformed, or has an unknown key or value."""
+    """Raised when a filter is malformed, or has an unknown key or value."""
 
 
 def filter_keys(*keys: str, **choices: Sequence[str]) -> dict[str, Sequence[str]]:
-    """Declares `FilterKeys`: the `keys` accept any value, and the `choices` only those given."""
+    """Builds the table of filter keys that a list request accepts.
+
+    Each of `keys` accepts any value. Each keyword argument declares a key that accepts only the listed values.
+    """
     return {**dict.fromkeys(keys, ()), **choices}
 
 
@@ -43,7 +46,9 @@ def _unix_ms(text: str) -> int:
 
 
 def name_pattern(text: str) -> re.Pattern[str]:
-    """Compiles a name filter. Python's engine backtracks, so a complex pattern could block the gateway.
+    """Compiles the regular expression of a ``name`` filter, refusing patterns that could be slow to match.
+
+    Python's regex engine backtracks, so a complex pattern could block the gateway (ReDoS).
 
     Raises:
         InvalidFilterError: the pattern is malformed or too complex.
@@ -61,7 +66,11 @@ def name_pattern(text: str) -> re.Pattern[str]:
 
 
 def _cost(pattern: str) -> int:
-    """Estimates the attempts at each position of a name. The alternatives of two groups multiply."""
+    """Estimates the cost of a name filter's regex, as the number of match attempts at each position of a name.
+
+    The estimate is the number of alternatives, squared if there are several groups, and multiplied by
+    `_REPETITION_COST` if the pattern has a repetition.
+    """
     alternatives = pattern.count("|") + 1
     if pattern.count("(") > 1:
         alternatives *= alternatives
@@ -69,12 +78,13 @@ def _cost(pattern: str) -> int:
 
 
 class Filters:
-    """The filters of one list or prune. An object must match every key, and one of the values of each.
+    """The filters of one list or prune request, such as ``label=a`` and ``name=web``, with methods to evaluate them.
 
-    Labels are the exception, as in Docker: an object must have all that are given.
+    An object passes if, for every key, it matches at least one of that key's values. Labels are the exception, as in
+    Docker: an object must have all the labels that are given.
 
     Raises:
-        InvalidFilterError: `known` does not allow a key or a value.
+        InvalidFilterError: a key or a value is not allowed by `known`.
     """
 
     def __init__(self, values: Mapping[str, Sequence[str]], known: FilterKeys) -> None:
@@ -90,7 +100,11 @@ class Filters:
 
     @classmethod
     def from_json(cls, text: str, known: FilterKeys) -> Filters:
-        """Parses either of the Docker API's forms: ``{"key": ["value"]}`` or ``{"key": {"value": true}}``."""
+        """Parses the Docker API's ``filters`` parameter: ``{"key": ["value"]}`` or ``{"key": {"value": true}}``.
+
+        Raises:
+            InvalidFilterError: the JSON is malformed, or has a key or a value that `known` does not allow.
+        """
         try:
             document = json.loads(text or "{}") or {}
         except (ValueError, RecursionError) as error:
@@ -106,24 +120,30 @@ class Filters:
         return any(self._values.values())
 
     def pop(self, key: str) -> list[str]:
-        """Returns the values of a key, and stops filtering by it."""
+        """Removes the filter `key`, and returns its values, or an empty list if it was not given."""
         return self._values.pop(key, [])
 
     def values(self, key: str) -> list[str]:
-        """Returns the values of a key, which may be none."""
+        """Returns the values given for the filter `key`, or an empty list if it was not given."""
         return self._values.get(key, [])
 
     def matches(self, key: str, accepts: Callable[[str], bool]) -> bool:
-        """Returns whether the key is unused or one of its values is accepted."""
+        """Returns whether `accepts` is true for any value of the filter `key`. A filter that was not given passes."""
         values = self.values(key)
         return not values or any(map(accepts, values))
 
     def equals(self, key: str, actual: str) -> bool:
-        """Returns whether the key is unused or has the value `actual`."""
+        """Returns whether any value of the filter `key` equals `actual`. A filter that was not given passes."""
         return self.matches(key, lambda value: value == actual)
 
     def matches_name(self, *spellings: str) -> bool:
-        """Returns whether the key ``name`` is unused or one of its regular expressions matches. See `name_pattern`."""
+        """Returns whether any regex of the ``name`` filter matches any of an object's names, given as `spellings`.
+
+        The result is True if the filter was not given.
+
+        Raises:
+            InvalidFilterError: a pattern is malformed or too complex. See `name_pattern`.
+        """
         patterns = self._name_patterns
         return not patterns or any(pattern.search(name) for pattern in patterns for name in spellings)
 
@@ -134,7 +154,11 @@ class Filters:
         return [name_pattern(value) for value in self.values("name")]
 
     def flag(self, key: str) -> bool | None:
-        """Returns a Boolean filter, or None if the key is unused. Raises `InvalidFilterError` for other values."""
+        """Returns the value of a Boolean filter such as ``dangling``, or None if the filter was not given.
+
+        Raises:
+            InvalidFilterError: the values are not Booleans, or contradict each other.
+        """
         values = {value.lower() for value in self.values(key)}
         if not values:
             return None
@@ -145,10 +169,14 @@ class Filters:
         raise InvalidFilterError(f"invalid filter '{key}'", "", "use true or false")
 
     def prune_filter(self) -> PruneFilter:
-        """Returns the keys ``label``, ``label!`` and ``until``. Raises `InvalidFilterError` for a malformed time."""
+        """Converts the filters ``label``, ``label!`` and ``until`` to the `PruneFilter` message of orch's API.
+
+        Raises:
+            InvalidFilterError: a time in ``until`` is malformed.
+        """
         until_ms = min(map(_unix_ms, self.values("until")), default=None)
         return PruneFilter(labels=self.values("label"), excluded_labels=self.values("label!"), until_unix_ms=until_ms)
 
     def has_labels(self, labels: Mapping[str, str], key: str = "label") -> bool:
-        """Returns whether the labels satisfy every ``NAME`` and ``NAME=VALUE`` of the key."""
+        """Returns whether an object's `labels` meet every ``NAME`` or ``NAME=VALUE`` of the filter `key`."""
         return all(has_label(labels, condition) for condition in self.values(key))

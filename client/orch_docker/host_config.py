@@ -1,7 +1,8 @@
-"""Describes a container's resources, privileges, mounts and networks in Docker's form. Performs no I/O.
+"""Builds the ``HostConfig``, mounts and network settings in Docker's JSON for a container. Performs no I/O.
 
-Docker shows a setting as the client wrote it, and has several spellings for one mount or option. A standalone
-container therefore keeps its ``spellings``. One is used only if it agrees with the spec, so it cannot hide what runs.
+Docker accepts several notations for the same mount or option, and reports each setting as the client wrote it. A
+standalone container therefore stores the client's original text in ``spellings``. That text is shown only if it still
+agrees with the spec, so it cannot misrepresent what is actually running.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from orch_proto.types_pb2 import (
 )
 
 _ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 -- only displayed
-#: Settings that orch does not have or does not report, with Docker's zero values.
+#: The ``HostConfig`` fields that orch does not have or does not report, with Docker's zero values.
 _UNSET: Final[Json] = {
     **dict.fromkeys(("Links", "MemorySwappiness", "BlkioWeightDevice")),
     **dict.fromkeys(("BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps")),
@@ -49,7 +50,7 @@ _UNSET: Final[Json] = {
     **dict.fromkeys(("IOMaximumIOps", "IOMaximumBandwidth"), 0),
     "OomKillDisable": False,
 }
-#: Fields about Docker's default bridge and sandbox.
+#: The top-level ``NetworkSettings`` fields about Docker's default bridge and sandbox, with their empty values.
 _NO_BRIDGE: Final[Json] = {
     **dict.fromkeys(("Bridge", "SandboxID", "SandboxKey", "EndpointID", "MacAddress", "Gateway", "IPv6Gateway"), ""),
     **dict.fromkeys(("IPAddress", "GlobalIPv6Address", "LinkLocalIPv6Address"), ""),
@@ -60,7 +61,11 @@ _NO_BRIDGE: Final[Json] = {
 
 
 def network_mode(task: Task, networks: Mapping[str, Network]) -> str:
-    """Returns ``HostConfig.NetworkMode``. Swarm reports ``bridge`` for tasks on overlay networks."""
+    """Returns a container's ``HostConfig.NetworkMode``.
+
+    This is the task's own network mode, such as ``host``, if it has one, or else the first network of a standalone
+    container. Otherwise it is ``bridge``, which is what Swarm reports for tasks on overlay networks.
+    """
     if task.spec.container.namespaces.network:
         return task.spec.container.namespaces.network
     if is_standalone(task) and task.spec.networks:
@@ -69,13 +74,13 @@ def network_mode(task: Task, networks: Mapping[str, Network]) -> str:
 
 
 def _network(networks: Mapping[str, Network], network_id: str) -> Network:
-    """Returns a network, or a stand-in that is named after the ID if the client cannot see it."""
+    """Looks up a network by ID. If the client cannot see the network, returns a placeholder whose name is the ID."""
     named = NetworkSpec(annotations=Annotations(name=network_id))
     return networks.get(network_id) or Network(id=network_id, spec=named)
 
 
 def host_config(task: Task, networks: Mapping[str, Network]) -> Json:
-    """Returns ``HostConfig``, given the networks by ID."""
+    """Returns the ``HostConfig`` that ``docker inspect`` shows for a task. `networks` maps IDs to networks."""
     spec = task.spec.container
     standalone = task.spec.standalone
     return {
@@ -124,10 +129,15 @@ def _security_options(task: Task) -> list[str]:
 
 
 def short_spelling(task: Task, mount: Mount) -> str:
-    """Returns a mount as the client wrote it in ``Binds`` or ``Volumes``, or "" if it did not or it says otherwise."""
+    """Returns the text, such as ``data:/data:ro``, with which the client requested a mount in ``Binds`` or ``Volumes``.
+
+    The result is "" if the mount was not requested in that short syntax, or if the stored text does not match the
+    mount.
+    """
     text = task.spec.standalone.spellings.get(mount.target, "")
     plain = copy.deepcopy(mount)
-    if mount.volume.HasField("driver"):  # the manager copies it from the volume
+    # The manager copies the driver from the volume, so the client's text never has one.
+    if mount.volume.HasField("driver"):
         plain.volume.ClearField("driver")
     with suppress(ValueError):
         return text if short_mount(text) == plain else ""
@@ -135,7 +145,7 @@ def short_spelling(task: Task, mount: Mount) -> str:
 
 
 def is_short_tmpfs(task: Task, mount: Mount) -> bool:
-    """Returns whether a mount belongs in ``Tmpfs``."""
+    """Returns whether a mount is a tmpfs that should be shown in ``HostConfig.Tmpfs`` instead of ``Mounts``."""
     is_plain = mount.type == MOUNT_TYPE_TMPFS and not (mount.read_only or mount.tmpfs.size_bytes or mount.tmpfs.mode)
     return is_plain and bool(mount.tmpfs.options or mount.target in task.spec.standalone.spellings)
 
@@ -148,7 +158,7 @@ def _mount_settings(task: Task) -> Json:
         if is_short_tmpfs(task, mount):
             tmpfs[mount.target] = ",".join(mount.tmpfs.options)
         elif text := short_spelling(task, mount):
-            if mount.source:  # the others are in ``Config.Volumes``
+            if mount.source:  # Anonymous volumes are listed in ``Config.Volumes`` instead.
                 binds.append(text)
         else:
             client_named_no_driver = task.spec.standalone.spellings.get(mount.target) == ""
@@ -188,7 +198,10 @@ def _resources(task: Task) -> Json:
 
 
 def published_ports(task: Task) -> list[Json]:
-    """Returns the ports that are published in host mode. Ingress ports belong to the service."""
+    """Returns the ports that a task publishes on its own node (host mode), as ``docker ps`` entries for ``Ports``.
+
+    Ingress ports are not included, because they belong to the service.
+    """
     return [
         {
             "IP": port.host_ip or _ANY_ADDRESS,
@@ -209,12 +222,18 @@ def _by_container_port(bindings: Iterable[tuple[PortConfig | PortStatus, str, ob
 
 
 def port_bindings(task: Task) -> Json:
-    """Returns the published ports by container port, such as ``80/tcp``."""
+    """Returns a task's published ports in the format of ``NetworkSettings.Ports``.
+
+    Each key is a container port such as ``80/tcp``, and its value is a list of ``HostIp`` and ``HostPort`` objects.
+    """
     return _by_container_port((port, port.host_ip or _ANY_ADDRESS, port.published_port) for port in task.status.ports)
 
 
 def requested_ports(task: Task) -> Json:
-    """Returns ``HostConfig.PortBindings``: what the client asked for, without the numbers that were chosen."""
+    """Returns a container's ``HostConfig.PortBindings``, the host ports as the client requested them.
+
+    Automatically assigned port numbers are not filled in, and the ports that ``-P`` added are left out.
+    """
     bindings = []
     for port in task.endpoint.spec.ports:
         is_from_publish_all = task.spec.standalone.publish_all and port.name == EXPOSED_PORT_NAME
@@ -225,7 +244,11 @@ def requested_ports(task: Task) -> Json:
 
 
 def mount_point(task: Task, mount: Mount, volume_directory: str) -> Json:
-    """Returns the entry of ``Mounts`` for a mount whose volume has its name."""
+    """Returns the entry for one mount in the top-level ``Mounts`` of Docker's container JSON.
+
+    The source of a volume mount must already be the volume's actual name, even if the volume is anonymous.
+    `volume_directory` is where the node keeps its volumes, or "" if that is not known.
+    """
     kind = enum_word(MountType, mount.type)
     options = short_spelling(task, mount).split(":")[2:]
     point = {
@@ -243,15 +266,19 @@ def mount_point(task: Task, mount: Mount, volume_directory: str) -> Json:
 
 
 def network_settings(endpoints: Json) -> Json:
-    """Returns ``NetworkSettings`` without the ports. It repeats the endpoint on the default network."""
+    """Returns a container's ``NetworkSettings``, without ``Ports``, given the result of `network_endpoints`.
+
+    As in Docker, top-level fields such as ``IPAddress`` repeat the endpoint on the default ``bridge`` network.
+    """
     bridge = endpoints.get("bridge", {})
     return {key: bridge.get(key, empty) for key, empty in _NO_BRIDGE.items()} | {"Networks": endpoints}
 
 
 def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str, node_address: str) -> Json:
-    """Returns ``NetworkSettings.Networks``, given the networks by ID.
+    """Returns a container's ``NetworkSettings.Networks``: its addresses and aliases on each network, by network name.
 
-    Clients use ``Gateway`` to reach the host and its published ports, so it is the node's address if that is IPv4.
+    `networks` maps IDs to networks. Clients use ``Gateway`` to reach the host and its published ports, so it is
+    reported as `node_address` if that is an IPv4 address and the network is not internal.
     """
     assigned = {item.network_id: item.addresses for item in task.networks}
     attachments = {}
@@ -290,7 +317,7 @@ def network_endpoints(task: Task, networks: Mapping[str, Network], hostname: str
 
 
 def _address(network: Network, addresses: Iterable[str]) -> tuple[str, int, str]:
-    """Returns the first address, its prefix length and its gateway."""
+    """Returns (IP address, prefix length, subnet's gateway) for the first of the CIDR `addresses`, or ("", 0, "")."""
     for address in map(ipaddress.ip_interface, addresses):
         gateways = (pool.gateway for pool in network.ipam.pools if address.ip in ipaddress.ip_network(pool.subnet))
         return str(address.ip), address.network.prefixlen, next(gateways, "")

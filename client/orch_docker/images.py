@@ -1,4 +1,4 @@
-"""Images in Docker's format."""
+"""Converts images and their build history to the JSON of the Docker Engine API."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from typing import Any, Final
 from orch_docker.documents import Json, omit_empty, timestamp_ms
 from orch_proto.node_pb2 import ImageInspectResult, ImageSummary
 
-#: The digest of no bytes, which stands for an image that was built or loaded. Docker's clients warn unless they get a
-#: digest to append to a service's image. It is dropped there, and the manager pins the image by its ID.
+#: A placeholder digest (the SHA-256 of no bytes) for an image that was built or loaded, and so has no registry
+#: manifest. Docker's clients warn unless they get a digest to append to a service's image. The placeholder is removed
+#: again when the service's spec is read, and the manager pins the image by its ID.
 NO_MANIFEST_DIGEST: Final = f"sha256:{hashlib.sha256().hexdigest()}"
-#: The fields of ``Config`` that Docker writes even if they are empty.
+#: The fields of an image's ``Config`` that Docker includes even if they are empty.
 _EMPTY_CONFIG: Final[Json] = {
     **dict.fromkeys(("Hostname", "Domainname", "User", "Image", "WorkingDir"), ""),
     **dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr", "Tty", "OpenStdin", "StdinOnce"), False),
@@ -23,12 +24,15 @@ _EMPTY_CONFIG: Final[Json] = {
 
 
 def tags_of(image: ImageSummary) -> list[str]:
-    """Returns the references of an image that have no digest."""
+    """Returns an image's tags, such as ``nginx:latest``, leaving out its references by digest."""
     return [name for name in image.references if "@" not in name]
 
 
 def image_summary_document(image: ImageSummary, version: tuple[int, int], *, shared_size: bool) -> Json:
-    """Returns an image list entry for an API version. -1 means that a value was not computed."""
+    """Returns an image's entry in ``GET /images/json``, for the Docker API `version` given as (major, minor).
+
+    ``SharedSize`` is computed only if `shared_size` is true. As in Docker, -1 marks a value that was not computed.
+    """
     return {
         **_common_fields(image, version),
         "Containers": -1,
@@ -61,7 +65,10 @@ def image_document(found: ImageInspectResult, version: tuple[int, int]) -> Json:
 
 
 def history_documents(config: Mapping[str, Any], layer_bytes: Iterable[int]) -> list[Json]:
-    """Returns an image's build steps, newest first. Layers without a step are shown as ``<missing>``."""
+    """Returns an image's build steps for ``docker history``, newest first, given its config and layer sizes.
+
+    A layer that has no step in the config's history is shown as created by ``<missing>``.
+    """
     sizes = iter(layer_bytes)
     steps = [_step(step, 0 if step.get("empty_layer") else next(sizes, 0)) for step in config.get("history") or []]
     steps += [_step({"created_by": "<missing>"}, size) for size in sizes]

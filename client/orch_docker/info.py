@@ -1,4 +1,4 @@
-"""Describes this host and its cluster in the form of ``docker info``."""
+"""Builds the JSON of ``docker info``, which describes the local node and its cluster."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ MANAGER_UNAVAILABLE: Final = "the manager on this node is not available"
 
 
 def info_document(node: NodeInfoResponse) -> Json:
-    """Describes the local node. On a manager, add `manager_fields` to ``Swarm``."""
+    """Returns the JSON of ``GET /info`` (``docker info``) for the local node.
+
+    On a manager, the caller must add the result of `manager_fields` to the ``Swarm`` object.
+    """
     swarm: Json = {
         "NodeID": node.node_id,
         "NodeAddr": node.advertise_address.rpartition(":")[0].strip("[]"),
@@ -90,22 +93,26 @@ def info_document(node: NodeInfoResponse) -> Json:
 
 
 def membership_state(node: NodeInfoResponse) -> str:
-    """Returns Docker's ``LocalNodeState``, such as ``active``."""
+    """Returns a node's cluster membership state as Docker's ``LocalNodeState``, such as ``active``."""
     return enum_word(MembershipState, node.state)
 
 
 def missing_manager_fields(node: NodeInfoResponse) -> Json:
-    """Returns the fields of ``Swarm`` while no manager listens on the node."""
+    """Returns the fields to add to ``Swarm`` in ``docker info`` when no manager process answers on the local node.
+
+    On a node with the manager role, they carry an error that explains why. On a worker, the result is empty.
+    """
     if node.role != NODE_ROLE_MANAGER:
         return {}
     why, advice = missing_manager_reason(node)
     error = node.error if node.state == MembershipState.MEMBERSHIP_STATE_ERROR else f"{why}; {advice}"
-    # Without ControlAvailable, `docker stack deploy` asks no further, and advises `docker swarm init`.
+    # ControlAvailable stays true. Otherwise `docker stack deploy` would stop at this response, and wrongly advise
+    # `docker swarm init`.
     return {"ControlAvailable": True, "Error": f"{MANAGER_UNAVAILABLE}: {error}"}
 
 
 def manager_fields(status: ClusterInfoResponse) -> Json:
-    """Returns the fields of ``Swarm`` that a manager knows."""
+    """Returns the fields that a manager adds to ``Swarm`` in ``docker info``, such as the managers and node count."""
     swarm: Json = {"ControlAvailable": True}
     if status.leader_node_id:
         # The manager is usable even while the node's agent is still reconnecting.

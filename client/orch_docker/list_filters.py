@@ -1,6 +1,7 @@
-"""The filters that Docker has for each list and prune, and the objects that they select.
+"""Implements Docker's filters for listing and pruning services, tasks, nodes, images and other objects.
 
-The Docker API and the command line both use them. ``orch_docker.container_filters`` has those for containers.
+The Docker API and the command line both use this module. The filters for containers are in
+``orch_docker.container_filters``.
 """
 
 from __future__ import annotations
@@ -36,12 +37,13 @@ IMAGE_FILTERS: Final = filter_keys("before", "dangling", "label", "label!", "ref
 PRUNE_FILTERS: Final = filter_keys("label", "label!", "until")
 VOLUME_PRUNE_FILTERS: Final = filter_keys("label", "label!")
 
-#: For all reference patterns of a request together. Translating a pattern takes quadratic time.
+#: The maximum total length of the ``reference`` patterns in one request. It is limited because translating a glob
+#: pattern to a regex takes quadratic time.
 _MAX_PATTERN_CHARACTERS: Final = 512
 
 
 def service_matches(filters: Filters, service: Service) -> bool:
-    """Returns whether a service passes the `SERVICE_FILTERS`."""
+    """Returns whether a service passes the filters of ``docker service ls``, which `SERVICE_FILTERS` lists."""
     return (
         filters.matches("id", service.id.startswith)
         and filters.matches("name", service.spec.annotations.name.startswith)
@@ -51,7 +53,10 @@ def service_matches(filters: Filters, service: Service) -> bool:
 
 
 def task_matches(filters: Filters, task: Task, service_labels: Mapping[str, str]) -> bool:
-    """Returns whether a task passes the filters ``id``, ``name`` and ``label``. The caller applies the others."""
+    """Returns whether a task passes the filters ``id``, ``name`` and ``label``, which checks its service's labels.
+
+    The caller must apply the remaining task filters: ``desired-state``, ``node`` and ``service``.
+    """
     return (
         filters.matches("id", task.id.startswith)
         and filters.matches("name", task_name(task).startswith)
@@ -60,7 +65,10 @@ def task_matches(filters: Filters, task: Task, service_labels: Mapping[str, str]
 
 
 def node_matches(filters: Filters, node: Node) -> bool:
-    """Returns whether a node passes the `NODE_FILTERS`. As in Swarm, ``label`` means the labels of its daemon."""
+    """Returns whether a node passes the filters of ``docker node ls``, which `NODE_FILTERS` lists.
+
+    As in Swarm, ``label`` matches the labels of the node's daemon, and ``node.label`` matches those in its spec.
+    """
     names = (node.description.hostname, node.spec.annotations.name)
     return (
         filters.matches("id", node.id.startswith)
@@ -83,7 +91,10 @@ def secret_or_config_matches(filters: Filters, item: Secret | Config) -> bool:
 
 
 def network_matches(filters: Filters, network: Json, unused_ids: Container[str]) -> bool:
-    """Returns whether a `network_document` passes the `NETWORK_FILTERS`. ``dangling`` selects the `unused_ids`."""
+    """Returns whether a network, as JSON from `network_document`, passes the filters of ``docker network ls``.
+
+    For the ``dangling`` filter, `unused_ids` must have the IDs of the networks that nothing uses.
+    """
     return (
         filters.matches("id", network["Id"].startswith)
         and filters.matches_name(network["Name"])
@@ -114,7 +125,10 @@ def select_volumes(filters: Filters, volumes: Iterable[LocalVolume]) -> list[Loc
 async def select_images(
     filters: Filters, images: Iterable[ImageSummary], find: Callable[[str], Awaitable[ImageInspectResult]]
 ) -> list[ImageSummary]:
-    """Returns the images that pass the `IMAGE_FILTERS`. `find` looks up the images in ``before`` and ``since``."""
+    """Returns the images that pass the filters of ``docker image ls``, which `IMAGE_FILTERS` lists.
+
+    `find` looks up an image that the filter ``before`` or ``since`` names.
+    """
     conditions = filters.prune_filter()
     dangling = filters.flag("dangling")
     found = [image for image in images if is_selected(conditions, image.labels, image.created_at_unix_ms)]
@@ -130,12 +144,18 @@ async def select_images(
 
 
 def with_references(images: list[ImageSummary], patterns: Sequence[str]) -> list[ImageSummary]:
-    """Returns the images that have a name like one of the patterns, if any are given, and drops their other names."""
+    """Returns the images that have a reference matching one of the glob `patterns`, or all images if there are none.
+
+    The images are modified in place: their references that do not match are removed.
+
+    Raises:
+        InvalidFilterError: the patterns are too long.
+    """
     if not patterns:
         return images
     if len(" ".join(patterns)) > _MAX_PATTERN_CHARACTERS:
         raise InvalidFilterError("invalid filter 'reference'", f"it exceeds {_MAX_PATTERN_CHARACTERS} characters")
-    # `fnmatchcase` would keep 32,768 compiled patterns in memory.
+    # Compile the patterns here, because `fnmatchcase` would cache up to 32,768 of them in memory.
     matchers = [partial(_name_matches, re.compile(fnmatch.translate(each)), each.count("/")) for each in patterns]
     for image in images:
         image.references[:] = [name for name in image.references if any(matches(name) for matches in matchers)]
@@ -143,5 +163,8 @@ def with_references(images: list[ImageSummary], patterns: Sequence[str]) -> list
 
 
 def _name_matches(pattern: re.Pattern[str], slashes: int, name: str) -> bool:
-    """Matches a reference or its repository. As in Go's path.Match, wildcards do not match a slash."""
+    """Returns whether a compiled glob pattern matches an image reference, or the reference's repository alone.
+
+    As in Go's path.Match, wildcards do not match a slash, so the name must have as many `slashes` as the pattern.
+    """
     return name.count("/") == slashes and bool(pattern.match(name) or pattern.match(repository_of(name)))

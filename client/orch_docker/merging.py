@@ -1,7 +1,8 @@
-"""A three-way merge of specs that preserves the fields that were not visible to the client.
+"""A three-way merge that applies a Docker client's update to a spec, preserving the fields that the client cannot see.
 
-Docker's clients update a service by sending its whole spec, in a format that lacks many of orch's fields. Storing that
-would erase them. So the request is compared with what the client could have read, and only the difference is applied.
+Docker's clients update a service by sending its whole spec, in a format that lacks many of orch's fields. Storing the
+request as it is would erase those fields. The request is therefore compared with the spec as the client could have read
+it, and only the differences are applied.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-#: The sets of fields that identify an item, for lists whose order has no meaning. Docker's clients sort these lists.
+#: For each list whose order has no meaning, the sets of fields that identify an item, in the order in which they are
+#: tried. Items cannot be matched by position, because Docker's clients sort these lists.
 _IDENTITIES: Final[dict[str, list[tuple[str, ...]]]] = {
     "mounts": [("type", "source", "target")],
     "networks": [("target",)],
-    # A port that lost its address, which the client cannot see, would be published on all of them.
+    # Match ports by either number. The client cannot see a port's host address, so an unmatched port would lose that
+    # address and be published on all addresses.
     "ports": [("protocol", "target_port"), ("protocol", "published_port")],
     "secrets": [("secret_name",)],
     "configs": [("config_name",)],
@@ -26,11 +29,14 @@ _IDENTITIES: Final[dict[str, list[tuple[str, ...]]]] = {
 
 
 def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
-    """Edits `stored` wherever `sent` differs from `seen`.
+    """Applies a client's changes, the differences between `seen` and `sent`, to a stored protobuf message.
+
+    Fields that are equal in `seen` and `sent` keep their stored values, including those that the client cannot see.
 
     Args:
-        stored: the complete message.
-        seen: what remains of `stored` after a round trip through Docker's format. Lists of messages stay in order.
+        stored: the complete message, which is modified in place.
+        seen: what remains of `stored` after a round trip through Docker's format. Its lists of messages must be in the
+            same order as those of `stored`.
         sent: the message that the client sent.
     """
     for field in stored.DESCRIPTOR.fields:
@@ -41,11 +47,13 @@ def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
         if isinstance(target, Message):
             if old != new:
                 apply_changes(target, old, new)
-                if is_removed and not target.ByteSize():  # otherwise it has fields that the client cannot see
+                # A removed message is kept if it still has fields that the client cannot see.
+                if is_removed and not target.ByteSize():
                     stored.ClearField(name)
         elif is_removed:
             stored.ClearField(name)
-        elif old == new and not is_added:  # an optional field that is set to 0 reads like an absent one
+        # `is_added` is needed because an optional field that is set to 0 compares equal to an absent one.
+        elif old == new and not is_added:
             continue
         elif isinstance(target, MutableMapping):
             target.clear()
@@ -59,12 +67,17 @@ def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
 
 
 def _merged_items(stored: Any, seen: Any, sent: Any, identities: list[tuple[str, ...]]) -> list[Any]:
-    """Matches items by equality, then by each identity. Existing items keep their order; new ones are appended."""
+    """Returns the three-way merge of a list of messages whose order has no meaning, such as a service's mounts.
+
+    Each item in `sent` is paired with an item in `seen`, first by equality and then by each set of fields in
+    `identities`. Its changes are applied to the corresponding item in `stored`. Paired items keep their order, new
+    items are appended, and stored items that were not paired are dropped.
+    """
     merged = {}
     unpaired = list(sent)
     for names in ((), *identities):
         candidates: dict[object, list[int]] = {}
-        for index in reversed(range(len(seen))):  # so that pop() takes the earliest
+        for index in reversed(range(len(seen))):  # Reversed, so that pop() takes the earliest index.
             if index not in merged:
                 candidates.setdefault(_key(seen[index], names), []).append(index)
         items = unpaired

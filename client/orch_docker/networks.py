@@ -1,4 +1,4 @@
-"""Networks in Docker's two formats: one for ``/networks``, and the Swarm format that is embedded in tasks."""
+"""Converts networks to and from Docker's JSON, both for ``/networks`` and in the Swarm format embedded in tasks."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
 from orch_support.text import is_decimal
 
 _VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
-#: Takes the place of the ingress network while no service needs it, because clients expect one.
+#: A placeholder that is shown while no service needs the real ingress network, because Docker clients expect one.
 INGRESS: Final = ingress_network("ingress".ljust(25, "0"))
-#: The networks that every Docker host has, by name.
+#: The predefined networks that every Docker host has, such as ``bridge`` and ``host``, by name.
 LOCAL_NETWORKS: Final = {
     name: Network(
         id=hashlib.sha256(name.encode()).hexdigest(),
@@ -38,12 +38,19 @@ BRIDGE: Final = LOCAL_NETWORKS["bridge"]
 
 
 def is_default_reference(reference: str) -> bool:
-    """Returns whether Docker's clients mean the default network of standalone containers by a name or ID."""
+    """Returns whether a network name or ID from a Docker client means the default network of standalone containers.
+
+    Clients refer to that network as "", ``default`` or ``bridge``, or by the ID of ``bridge``.
+    """
     return reference in ("", "default", "bridge", BRIDGE.id, short_id(BRIDGE.id))
 
 
 def as_shown(network: Network, team: str) -> Network:
-    """Returns a network as a client sees it: its default network has the name and ID of ``bridge``."""
+    """Returns a network as it is presented to a Docker client of the given team.
+
+    The team's default network for standalone containers gets the name and ID of Docker's ``bridge``. Any other network
+    is returned unchanged.
+    """
     if network.spec.annotations.name != default_network_name(team):
         return network
     return Network(id=BRIDGE.id, meta=network.meta, spec=BRIDGE.spec, ipam=network.ipam)

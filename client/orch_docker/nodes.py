@@ -1,4 +1,4 @@
-"""Nodes in Docker's format."""
+"""Converts nodes to and from the JSON of the Docker Engine API."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ _ROLES: Final = {"worker": NodeRole.NODE_ROLE_WORKER, "manager": NodeRole.NODE_R
 
 
 def engine_version(version: str) -> str:
-    """Returns a version of orch for clients that compare it with Docker's releases. API 1.45 belongs to Docker 26."""
+    """Returns the engine version to report to Docker clients for a version of orch: ``26.1.0+orch.VERSION``.
+
+    Some clients compare this string with Docker's release numbers, and Docker 26 is the release with API 1.45, which
+    orch implements. An empty `version` gives "".
+    """
     return f"26.1.0+orch.{version}" if version else ""
 
 
@@ -53,7 +57,10 @@ def node_document(node: Node, tls_info: Json | None = None) -> Json:
 
 
 def description_document(description: NodeDescription) -> Json:
-    """Returns a node's ``Description``, which names the architecture as uname does."""
+    """Returns a node's ``Description`` in Docker's JSON: its hostname, platform, resources and engine.
+
+    The architecture is named as by uname, such as ``x86_64`` instead of ``amd64``.
+    """
     platform = description.platform
     resources = description.resources
     generic = [
@@ -79,7 +86,9 @@ def description_document(description: NodeDescription) -> Json:
 
 
 def read_node_spec(document: Document, stored: NodeSpec) -> NodeSpec:
-    """Returns the stored spec with Docker's fields replaced. An omitted name is kept.
+    """Returns a copy of a node's `stored` spec with the name, labels, role and availability from a Docker request.
+
+    If the request omits the name or the availability, the stored value is kept.
 
     Raises:
         InvalidDocumentError: A field is not valid.
@@ -97,7 +106,7 @@ def read_node_spec(document: Document, stored: NodeSpec) -> NodeSpec:
 
 
 def read_availability(document: Document) -> NodeAvailability.ValueType:
-    """Returns the ``Availability`` of a request, which may be unspecified.
+    """Parses a node's ``Availability`` (active, pause or drain) in a Docker request. It is UNSPECIFIED if absent.
 
     Raises:
         InvalidDocumentError: The value is unknown.

@@ -1,4 +1,4 @@
-"""Secrets and configs as the Docker Engine API shows them."""
+"""Converts secrets and configs to the JSON of the Docker Engine API."""
 
 import base64
 
@@ -8,7 +8,7 @@ from orch_proto.objects_pb2 import Config, Secret
 
 
 def data_document(item: Secret | Config) -> Json:
-    """Returns a config with its data, or a secret without it."""
+    """Returns a secret or config as the Docker API shows it. Only a config includes its data, in base64."""
     spec: Json = {"Name": item.spec.annotations.name, "Labels": dict(item.spec.annotations.labels)}
     if isinstance(item, Config):
         spec["Data"] = base64.b64encode(item.spec.data).decode()

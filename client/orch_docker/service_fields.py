@@ -1,4 +1,7 @@
-"""The fields of Docker's ``ServiceSpec`` and their counterparts (Docker Engine API 1.45, ServiceCreate)."""
+"""The tables that map the fields of Docker's ``ServiceSpec`` JSON to orch's protobuf specs, in both directions.
+
+They follow ServiceCreate in Docker Engine API 1.45, and are built with `orch_docker.fields`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ _MODES: Final = ("Replicated", "Global", "ReplicatedJob", "GlobalJob")
 
 
 def pinned_image(container: ContainerSpec) -> str:
-    """Returns the image reference, with the digest that it is pinned to if it came from a registry."""
+    """Returns a container's image as Docker shows it: ``name:tag@digest`` if it is pinned to a registry digest.
+
+    Any other image reference is returned unchanged.
+    """
     digest = container.image_digest.partition("@")[2]
     tag = "" if ":" in container.image.rpartition("/")[2] else ":latest"
     return f"{container.image}{tag}@{digest}" if digest and "@" not in container.image else container.image
@@ -37,7 +43,7 @@ def _command(key: str, name: str) -> JsonField:
     def read(body: Document, container: ContainerSpec) -> None:
         words = body.texts(key)
         setattr(container, f"{name}_set", bool(words))
-        if (key, words) != ("Command", [""]):  # Docker's way to clear the image's entrypoint
+        if (key, words) != ("Command", [""]):  # Docker uses a Command of [""] to clear the image's entrypoint.
             getattr(container, name).extend(words)
 
     return JsonField(key, texts(key, name).write, read)
@@ -232,7 +238,7 @@ _CONTAINER: Final = (
     _references("Config"),
     _constant("Isolation", "default"),
     mapping("Sysctls", "sysctls"),
-    # Not normalised: Ansible compares them with what it sent.
+    # Capability names are not normalised, because Ansible compares them with what it sent.
     texts("CapabilityAdd", "cap_add"),
     texts("CapabilityDrop", "cap_drop"),
     children(

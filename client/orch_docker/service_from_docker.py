@@ -1,4 +1,4 @@
-"""Turns a Docker service into orch's, preserving the stored fields that Docker's format cannot express."""
+"""Converts Docker's service JSON to an orch spec, preserving the stored fields that Docker's format cannot express."""
 
 from __future__ import annotations
 
@@ -36,11 +36,12 @@ _PREDEFINED: Final = {
 def read_service_spec(
     body: Document, stored: ServiceSpec | None = None, networks: Iterable[Network] = ()
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns the spec for a request to create or update a service, and warnings about ignored fields.
+    """Converts a Docker request to create or update a service into (orch's spec, warnings for the client).
 
     Args:
         body: the whole spec in Docker's format.
-        stored: the spec to update. Fields that the client did not change or could not see are preserved.
+        stored: the current spec for an update, or None for a new service. Fields that the client did not change or
+            could not see are preserved.
         networks: the cluster's networks, to recognise an existing attachment that the client refers to by name.
 
     Raises:
@@ -52,7 +53,7 @@ def read_service_spec(
     if stored is None:
         _mark_image_platforms(sent, ServiceSpec())
         return sent, [*warnings, *_apply_labels(body, sent, ServiceSpec())]
-    # A client that has read the spec with defaults sends them back. That is not a change.
+    # A client that read the spec with insertDefaults sends the defaults back, which must not count as a change.
     document = service_spec_document(stored, insert_defaults=sent == with_defaults(sent))
     seen = _parse(Document(document), network_ids)
     sent.annotations.name = sent.annotations.name or stored.annotations.name
@@ -64,7 +65,7 @@ def read_service_spec(
         warnings.append(f"service {name} stays in the pod of {target}: only `orch deploy` can change network_mode")
     spec = copy.deepcopy(stored)
     apply_changes(spec, seen, sent)
-    if spec.task.container.healthcheck.test:  # a new command replaces an HTTP or TCP check, and NONE disables it
+    if spec.task.container.healthcheck.test:  # A new test command replaces an HTTP or TCP check, and NONE disables it.
         set_port_check(spec.task.container.healthcheck, "")
     if sent.mode.WhichOneof("mode") != seen.mode.WhichOneof("mode"):
         spec.mode.CopyFrom(sent.mode)
@@ -74,7 +75,11 @@ def read_service_spec(
 
 
 def _lost_addresses(spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
-    """Warns of new ports on all addresses if a port with an address is gone. Docker's format cannot show that."""
+    """Yields warnings if an update replaces a port bound to a specific address with ports published on all addresses.
+
+    Docker's service format has no field for a port's address, so the user may not notice that the port has become
+    public.
+    """
     before, after = stored.endpoint.ports, spec.endpoint.ports
     limited = Counter(port.host_ip for port in before if not is_wildcard(port.host_ip))
     lost = limited - Counter(port.host_ip for port in after)
@@ -89,7 +94,11 @@ def _lost_addresses(spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
 
 
 def _is_sidecar_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: Mapping[str, str]) -> bool:
-    """Recognises ``docker stack deploy``, which drops a sidecar's ``network_mode`` and adds the default network."""
+    """Returns whether an update looks like ``docker stack deploy`` redeploying a sidecar from its stack file.
+
+    That command drops the sidecar's ``network_mode`` and attaches it to the stack's default network instead. The update
+    is recognised by having exactly that one attachment.
+    """
     stack = stored.annotations.labels.get(NAMESPACE_LABEL, "")
     default = (network_ids.get(f"{stack}_default"), [stored.annotations.name.removeprefix(f"{stack}_")])
     networks = [(item.target, list(item.aliases)) for item in sent.task.networks]
@@ -97,7 +106,16 @@ def _is_sidecar_from_file(stored: ServiceSpec, sent: ServiceSpec, network_ids: M
 
 
 def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
-    """Replaces each ``x-orch`` setting whose label has been added, changed or removed. Yields warnings."""
+    """Updates the ``x-orch`` settings in `spec` whose equivalent labels were added, changed or removed since `stored`.
+
+    Docker clients cannot send ``x-orch`` settings, so they use these labels instead.
+
+    Yields:
+        Warnings for the client.
+
+    Raises:
+        InvalidDocumentError: A label is invalid, or is given under both its old and its new name.
+    """
     yield from _drop_replaced_labels(spec.annotations.labels, stored.annotations.labels)
     yield from _drop_replaced_labels(spec.task.container.labels, stored.task.container.labels)
     try:
@@ -121,9 +139,10 @@ def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Ite
 
 
 def _drop_replaced_labels(labels: MutableMapping[str, str], stored: Mapping[str, str]) -> Iterator[str]:
-    """Removes a renamed label that an update has added again under its other name. Yields warnings.
+    """Removes a stored label if the update adds the same label under its other (old or new) name. Yields warnings.
 
-    ``--label-add`` sends the stored labels along with the added one, which is the one that the user wants.
+    Some ``x-orch`` labels have been renamed. ``--label-add`` sends the stored labels along with the added label, so the
+    request has both names, and the added label is the one that the user wants.
     """
     for label in SETTING_LABELS:
         added = [name for name in all_names(label) if name in labels and name not in stored]
@@ -134,7 +153,11 @@ def _drop_replaced_labels(labels: MutableMapping[str, str], stored: Mapping[str,
 
 
 def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
-    """Keeps the access rules if the routes' label has not changed. After a rollback, the label is out of date."""
+    """Copies the access rules of the `stored` routes to the same routes in `spec`, unless the routes label has changed.
+
+    An unchanged label may still have been parsed again. After a rollback, that label is out of date, so it must not
+    replace the access rules that are in force.
+    """
     label = SETTINGS["routes"].label
     if spec.annotations.labels.get(label) != stored.annotations.labels.get(label):
         return
@@ -147,32 +170,44 @@ def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
 
 
 def _is_label_due(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) -> bool:
-    """Returns whether a label, or its absence, replaces the setting. Otherwise it stays, however it was made."""
+    """Returns whether an update must set an ``x-orch`` setting from its label, or clear it if the label is gone.
+
+    This is mainly the case if the label was added, changed or removed. Otherwise the setting keeps its stored value,
+    whether that came from a label or from a stack file.
+    """
     labels, stored_labels = spec.annotations.labels, stored.annotations.labels
     text = labels.get(setting.label_in(labels))
     if setting.name == "max_concurrent" and setting.value(spec) != setting.value(stored):
-        # Docker's format has this field, and `docker stack deploy` always fills it in. It counts only without a label.
+        # Docker's format has its own field for this setting, which `docker stack deploy` always fills in. The field
+        # applies only if there is no label.
         return bool(text)
     if text != stored_labels.get(setting.label_in(stored_labels)):
         return True
     if text and setting.name == "routes":
-        # A route without a port follows the published one.
+        # A route without a port uses the published port's target, so parse the label again if there is a new target.
         return bool(tcp_targets(spec.endpoint.ports) - tcp_targets(stored.endpoint.ports))
     if text and setting.name == "healthcheck":
-        # Each deploy sends the file's test again, which has just replaced the label's check.
+        # Each deploy resends the file's healthcheck test, which has just replaced the label's check, so restore it.
         return not has_port_check(spec.task.container.healthcheck)
     return False
 
 
 def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:
-    """Marks new platforms as derived from the image, because Docker's stack files cannot select a platform."""
+    """Marks a stack service's changed placement platforms as derived from its image, not chosen by the user.
+
+    ``docker stack deploy`` cannot select a platform, so any platforms that it sends come from the image.
+    """
     placement = spec.task.placement
     if IMAGE_LABEL in spec.annotations.labels and placement.platforms != stored.task.placement.platforms:
         placement.platforms_from_image = True
 
 
 def _update_pin(task: TaskSpec, seen: TaskSpec, sent: TaskSpec) -> None:
-    """Drops the pin of a replaced image. As in Swarm, a forced update also picks up a rebuilt local image."""
+    """Replaces a task spec's image and pinned digest with what the client sent, if the client changed the image.
+
+    This drops the old image's pin. As in Swarm, a forced update also drops the pin of a local image, so that a rebuilt
+    image is picked up.
+    """
     old, new = seen.container, sent.container
     is_forced = seen.force_update != sent.force_update and "@" not in task.container.image_digest
     if is_forced or (old.image, old.image_digest) != (new.image, new.image_digest):
@@ -190,9 +225,16 @@ def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
 
 
 def _resolve_networks(body: Document, spec: ServiceSpec, network_ids: Mapping[str, str]) -> None:
-    """Replaces names with IDs. Docker attaches a service to ``host`` or ``none``, which orch stores as a mode."""
+    """Replaces the network names in a spec's attachments with IDs, and handles Docker's predefined networks.
+
+    An attachment to ``host`` or ``none`` becomes the container's network mode, and an attachment to ``bridge`` is
+    dropped.
+
+    Raises:
+        InvalidDocumentError: The service joins ``ingress``, or combines ``host`` or ``none`` with other networks.
+    """
     attachments = spec.task.networks
-    if not attachments:  # before API 1.44, they could also be next to the task template
+    if not attachments:  # Before API 1.44, Networks could also be at the top level of the spec, next to TaskTemplate.
         read_fields(tuple(field for field in TASK if field.key == "Networks"), body, spec.task)
     for attachment in [item for item in attachments if _PREDEFINED.get(item.target) == "bridge"]:
         attachments.remove(attachment)
@@ -208,7 +250,10 @@ def _resolve_networks(body: Document, spec: ServiceSpec, network_ids: Mapping[st
 
 
 def _drop_log_settings(task: TaskSpec) -> Iterator[str]:
-    """Replaces an unsupported log driver with the default, as for stack files, and yields the warnings."""
+    """Replaces an unsupported log driver in a task spec with the default driver, as the stack file loader does.
+
+    Yields a warning for the replaced driver, and for each log option that has no effect.
+    """
     if task.log_driver.name not in ("", *LOG_DRIVERS):
         yield f"the log driver {task.log_driver.name!r} is not supported: using {defaults.LOG_DRIVER} instead"
         task.log_driver.Clear()

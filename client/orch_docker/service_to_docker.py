@@ -1,4 +1,4 @@
-"""Services and tasks as the Docker Engine API shows them."""
+"""Converts orch's services and tasks to the JSON of the Docker Engine API."""
 
 from __future__ import annotations
 
@@ -41,10 +41,13 @@ from orch_proto.types_pb2 import (
 
 
 def service_document(service: Service, networks: Mapping[str, Network], *, insert_defaults: bool = False) -> Json:
-    """Returns a service, given the networks by ID."""
+    """Returns a service as ``GET /services/{id}`` shows it. `networks` maps IDs to networks.
+
+    If `insert_defaults` is true, unset policies are shown with their defaults. See `with_defaults`.
+    """
     document = object_header(service.id, service.meta)
     document["Spec"] = service_spec_document(service.spec, insert_defaults=insert_defaults)
-    if can_roll_back(service):  # some clients roll back by sending it
+    if can_roll_back(service):  # Some clients roll back by sending PreviousSpec as an update.
         document["PreviousSpec"] = service_spec_document(service.previous.spec)
     addresses = [
         {"NetworkID": vip.network_id, "Addr": _with_prefix_length(vip.address, networks.get(vip.network_id))}
@@ -69,13 +72,14 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
     if service.wait.reason == WAIT_REASON_STOPPED_SERVICE:
         document["UpdateStatus"] = {"State": "paused", "Message": service.wait.message}
     if is_stopped(service):
-        # Docker's client would otherwise wait for tasks until the maintenance is over.
+        # Report the update as completed. Docker's client would otherwise wait for tasks until the service is started.
         document["UpdateStatus"] = {"State": "completed", "Message": f"stopped until `{start_command(service)}`"}
     elif is_scheduled(service):
-        # Docker's client would otherwise wait for a run, which no change starts.
+        # Report the update as completed. Docker's client would otherwise wait for a run, but only the schedule starts
+        # one.
         document["UpdateStatus"] = {"State": "completed", "Message": "the job runs on its schedule"}
     if service.reconcile_error:
-        # Docker's client stops waiting for a paused update, and prints its message.
+        # Report the error as a paused update, which makes Docker's client stop waiting and print the message.
         document["UpdateStatus"] = {"State": "paused", "Message": service.reconcile_error}
     if is_job(service):
         started_ms = service.job_status.last_execution_unix_ms or service.meta.updated_at_unix_ms
@@ -87,7 +91,10 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
 
 
 def service_spec_document(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
-    """Returns a spec in Docker's format. `insert_defaults` adds the policies that apply where the spec has none."""
+    """Converts a service's spec to Docker's ``ServiceSpec`` JSON.
+
+    If `insert_defaults` is true, unset policies are shown with their defaults. See `with_defaults`.
+    """
     document = write_fields(SERVICE, with_defaults(spec) if insert_defaults else spec)
     document["TaskTemplate"] |= _predefined_network(spec.task)
     return {"Name": spec.annotations.name, "Labels": dict(sorted(spec.annotations.labels.items())), **document}
@@ -104,7 +111,10 @@ def _predefined_network(task: TaskSpec) -> Json:
 
 
 def with_defaults(original: ServiceSpec) -> ServiceSpec:
-    """Returns a copy of a spec with the policies that apply where it has none."""
+    """Returns a copy of a service spec with defaults filled in, for Docker's ``insertDefaults`` option.
+
+    These are the stop grace period, the restart condition and delay, and the monitor period of updates and rollbacks.
+    """
     spec = copy.deepcopy(original)
     container = spec.task.container
     restart = spec.task.restart
@@ -115,12 +125,12 @@ def with_defaults(original: ServiceSpec) -> ServiceSpec:
         restart.delay_ms = defaults.RESTART_DELAY_MS
     if spec.mode.WhichOneof("mode") not in JOB_MODES:
         for config in (spec.update, spec.rollback):
-            config.monitor_ms = monitor_ms(config) or 1  # Docker would read 0 as its default
+            config.monitor_ms = monitor_ms(config) or 1  # Docker would replace 0 with its own default.
     return spec
 
 
 def service_status_document(service: Service, counts: TaskCounts) -> Json:
-    """Returns the task counts of a service."""
+    """Returns Docker's ``ServiceStatus`` for a service: the numbers of running, desired and completed tasks."""
     completed = counts.job_slots.get(SlotState.COMPLETED.value, 0)
     desired = (desired_tasks(service) or 0) - completed
     if is_job(service) and not is_global(service):
@@ -133,7 +143,7 @@ def service_status_document(service: Service, counts: TaskCounts) -> Json:
 
 
 def task_document(task: Task, networks: Mapping[str, Network]) -> Json:
-    """Returns a task, given the networks by ID."""
+    """Returns a task as ``GET /tasks/{id}`` shows it. `networks` maps IDs to networks."""
     in_job = task.HasField("job_iteration")
     optional = {
         # Swarm numbers the slots of a job from 0, and the docker CLI relies on that to count completions.
@@ -160,7 +170,10 @@ def task_document(task: Task, networks: Mapping[str, Network]) -> Json:
 
 
 def desired_state_name(task: Task) -> str:
-    """Returns a task's desired state. In Swarm, the tasks of a job are meant to be ``complete``."""
+    """Returns a task's ``DesiredState`` for the Docker API, such as ``running``.
+
+    As in Swarm, it is ``complete`` for a job's task that should run or has completed.
+    """
     completes = task.desired_state == TASK_STATE_RUNNING or task.status.state == TASK_STATE_COMPLETE
     return "complete" if completes and task.HasField("job_iteration") else _state_name(task.desired_state)
 
@@ -175,7 +188,7 @@ def _task_status(task: Task) -> Json:
         "Message": status.message,
         "PortStatus": omit_empty({"Ports": ports}),
     }
-    # Clients print only this field, so it also says why a task cannot be placed.
+    # Docker clients print only Err, so it also carries the reason why a task cannot be scheduled.
     is_stuck = status.state < TASK_STATE_PENDING or status.HasField("unschedulable")
     if status.error:
         document["Err"] = status.error

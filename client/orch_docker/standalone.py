@@ -21,9 +21,9 @@ from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec, StandaloneConfig, TaskSpec
 from orch_support.units import parse_size_bytes
 
-#: The grace period that stands for "no limit".
+#: The stop grace period that represents "no limit", which Docker writes as a negative ``StopTimeout``.
 FOREVER_MS: Final = 2**31 * 1000
-#: The name of the ports that ``-P`` adds.
+#: The port name that marks the ports which ``-P`` (``PublishAllPorts``) has added.
 EXPOSED_PORT_NAME: Final = "exposed"
 _RESTART_CONDITIONS: Final = {
     "no": types.RESTART_CONDITION_NONE,
@@ -40,9 +40,9 @@ _REFUSED: Final = {
     "Runtime": "orch has one runtime",
     **dict.fromkeys(("CpuRealtimePeriod", "CpuRealtimeRuntime"), "use --cpu-shares for a higher priority"),
 }
-#: The values of those fields that ask for nothing special.
+#: The ``HostConfig`` values that only select the default behaviour, and so are neither refused nor warned about.
 _DEFAULTS: Final = (-1, "local", "orch", "runc")
-#: Docker has these. They are replaced by the default, with a warning.
+#: Docker's log drivers that orch lacks. They are replaced by the default driver, with a warning.
 _OTHER_LOG_DRIVERS: Final = ("awslogs", "fluentd", "gcplogs", "gelf", "splunk", "syslog")
 _NO_SHARED_NETWORK: Final = (
     "containers cannot share a network namespace: put both on one network, "
@@ -85,19 +85,22 @@ _HOST_FIELDS: Final = (
 
 
 def random_name(team: str = "") -> str:
-    """Generates a name for an unnamed container."""
+    """Returns a random name for an unnamed container, such as ``container-1a2b3c4d``, or with `team` as the prefix."""
     return f"{team or 'container'}-{secrets.token_hex(4)}"
 
 
 def read_standalone_spec(
     body: Document, name: str, node_id: str, inherited: Iterable[types.Mount] = ()
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns the spec of a container that has not been started yet, and warnings about ignored fields.
+    """Converts a Docker request to create a container into (the service spec, warnings about ignored fields).
+
+    orch stores a standalone container as a service with one slot. The spec describes a container that has been created
+    but not started.
 
     Args:
-        body: the request.
+        body: the body of ``POST /containers/create``.
         name: the container's name.
-        node_id: its node, or "" to let the scheduler choose.
+        node_id: the node to run the container on, or "" to let the scheduler choose.
         inherited: the mounts of the containers in ``VolumesFrom``.
 
     Raises:
@@ -123,16 +126,17 @@ def read_standalone_spec(
     read_device_requests(host, container)
     container.image = body.text("Image")
     container.domainname = body.text("Domainname")
-    container.env[:] = {entry.partition("=")[0]: entry for entry in body.texts("Env")}.values()  # in the client's order
+    # Unlike a service, a container keeps its variables in the client's order.
+    container.env[:] = {entry.partition("=")[0]: entry for entry in body.texts("Env")}.values()
     if body.raw.get("Entrypoint") == [] and container.args_set:
-        container.entrypoint_set = True  # unlike null, an empty list clears the image's entrypoint
-    container.stop_delay_ms = 0  # no load balancer needs to be drained
+        container.entrypoint_set = True  # Unlike null, an empty list clears the image's entrypoint.
+    container.stop_delay_ms = 0  # A standalone container has no load balancer to drain before it stops.
     if "StopTimeout" in body:
         grace_ms = body.integer("StopTimeout", -(2**31), 2**31) * 1000
         container.stop_grace_ms = FOREVER_MS if grace_ms < 0 else grace_ms
     _read_mounts(body, host, task, inherited)
     _read_security(host, task)
-    # This is Docker's name for the default runtime. docker-py may put it outside HostConfig.
+    # runc is Docker's name for the default runtime, so inspect shows it back. docker-py may put it outside HostConfig.
     if "runc" in (host.text("Runtime"), body.text("Runtime")):
         task.standalone.spellings["Runtime"] = "runc"
     spec.endpoint.mode = types.ENDPOINT_MODE_DNSRR
@@ -170,12 +174,20 @@ def ignored_warnings(host: Document) -> list[str]:
 
 
 def read_changeable(host: Document, task: TaskSpec) -> None:
-    """Applies the settings that can change later. As in Docker, those that are zero or empty change nothing."""
+    """Applies the ``HostConfig`` settings that ``docker update`` can change to a task spec.
+
+    These are the resource limits, the memory reservation and the restart policy. As in Docker, a value that is zero or
+    empty changes nothing, except for ``PidsLimit``.
+
+    Raises:
+        InvalidDocumentError: A value is not valid.
+    """
     if host.integer("NanoCpus"):
-        task.resources.limits.ClearField("cpu_quota_us")  # it would take precedence
+        task.resources.limits.ClearField("cpu_quota_us")  # An existing quota would override NanoCpus.
     fields.read_fields(_LIMITS, host, task.resources.limits)
     pids = host.integer("PidsLimit", -1)
-    replaces_limit = "PidsLimit" in host and task.resources.limits.pids  # here, even 0 is a change: it lifts the limit
+    # For PidsLimit, an explicit 0 is a change too: it removes the existing limit.
+    replaces_limit = "PidsLimit" in host and task.resources.limits.pids
     if pids or replaces_limit:
         task.resources.limits.pids = max(pids, 0)
     if reserved_bytes := host.integer("MemoryReservation"):
@@ -192,7 +204,12 @@ def read_changeable(host: Document, task: TaskSpec) -> None:
 
 
 def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentConfig:
-    """Returns the attachment to a network for Docker's ``EndpointSettings``."""
+    """Converts Docker's ``EndpointSettings`` to a container's attachment to the network `target`.
+
+    Raises:
+        InvalidDocumentError: The settings have links, a MAC address or link-local addresses, which orch does not
+            support.
+    """
     addresses = endpoint.child("IPAMConfig")
     if endpoint.texts("Links"):
         raise endpoint.error("Links", "it is not supported: remove the links, and use names or network aliases")
@@ -210,7 +227,10 @@ def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentC
 
 
 def restart_policy_document(spec: TaskSpec) -> Json:
-    """Returns ``HostConfig.RestartPolicy``. Service tasks have none, because they are replaced, not restarted."""
+    """Returns a container's ``HostConfig.RestartPolicy``.
+
+    For a service's task the policy is always ``no``, because tasks are replaced instead of being restarted.
+    """
     policy = spec.restart if spec.HasField("standalone") else types.RestartPolicy()
     names = {types.RESTART_CONDITION_ANY: "unless-stopped", types.RESTART_CONDITION_ON_FAILURE: "on-failure"}
     name = "always" if spec.standalone.always else names.get(policy.condition, "no")
@@ -218,7 +238,11 @@ def restart_policy_document(spec: TaskSpec) -> Json:
 
 
 def _task_template(body: Document, host: Document) -> Json:
-    """Rearranges the fields that services also have."""
+    """Rearranges a request to create a container into the JSON of a Docker service's ``TaskTemplate``.
+
+    Only the fields that containers and services have in common are included, so that `read_service_spec` can parse
+    them.
+    """
     log = host.child("LogConfig")
     driver = log.text("Type")
     if driver not in ("", *LOG_DRIVERS, *_OTHER_LOG_DRIVERS):
@@ -260,10 +284,10 @@ def _words(body: Document, key: str) -> list[str]:
 
 
 def short_mount(text: str) -> types.Mount:
-    """Returns the mount for an entry of ``Binds``.
+    """Parses an entry of ``HostConfig.Binds``, such as ``/host:/container:ro``, into a bind or volume mount.
 
     Raises:
-        ValueError: It is malformed.
+        ValueError: The entry is malformed or has an unknown option.
     """
     volume = parse_volume(text)
     if volume.unknown:
@@ -290,12 +314,14 @@ def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iter
     for target, options in host.mapping("Tmpfs").items():
         tmpfs = types.TmpfsOptions(options=filter(None, options.split(",")))
         binds.append((types.Mount(type=types.MOUNT_TYPE_TMPFS, target=target, tmpfs=tmpfs), target))
-    # An empty spelling marks a mount in the long syntax that names no driver, and so gets that of its volume.
+    # Record an empty spelling for each mount in the long syntax that names no driver. Such a mount gets the driver of
+    # its volume, and the empty spelling tells inspect not to show that driver.
     spellings.update({mount.target: "" for mount in mounts if mount.source and not mount.volume.HasField("driver")})
     mounts.extend(mount for mount, _ in binds)
     spellings.update({mount.target: text for mount, text in binds})
     taken = {mount_path(mount.target) for mount in mounts}
-    # These give way to other mounts. Clients repeat the targets of binds, and the image's, as volumes.
+    # Inherited mounts and Config.Volumes apply only where no other mount has the same target. Clients repeat the
+    # targets of their binds, and the image's volumes, in Config.Volumes.
     optional = [(mount, "") for mount in inherited] + volumes
     for mount, text in optional:
         path = mount_path(mount.target)
@@ -308,12 +334,12 @@ def _read_mounts(body: Document, host: Document, task: TaskSpec, inherited: Iter
 
 
 def _keys(document: Document) -> list[str]:
-    """Returns the keys without lone surrogates, which protobuf rejects."""
+    """Returns the keys of a JSON object, with "?" in place of any lone surrogates, which protobuf rejects."""
     return [key.encode(errors="replace").decode() for key in document.raw]
 
 
 def security_option(text: str) -> str:
-    """Returns the usual spelling of an entry of ``SecurityOpt``."""
+    """Normalises an entry of ``SecurityOpt``, by using ``=`` as the separator and dropping a trailing ``=true``."""
     return "=".join(re.split("[=:]", text, maxsplit=1)).removesuffix("=true")
 
 
@@ -321,7 +347,8 @@ def _read_security(host: Document, task: TaskSpec) -> None:
     container = task.container
     container.privileges.privileged = host.flag("Privileged")
     for option in host.texts("SecurityOpt"):
-        if option != security_option(option) and "{" not in option:  # a seccomp profile is too long to repeat
+        # Keep the client's spelling for inspect, except for a seccomp profile, which is too long to store twice.
+        if option != security_option(option) and "{" not in option:
             task.standalone.spellings[security_option(option)] = option
         match re.split("[=:]", option, maxsplit=1):
             case ["no-new-privileges", *value]:
@@ -336,19 +363,24 @@ def _read_security(host: Document, task: TaskSpec) -> None:
         mode = host.text(f"{key}Mode")
         if mode == "host":
             setattr(container.namespaces, name, mode)
-        elif (key, mode) == ("Ipc", "shareable"):  # as good as private, because no container can join it
+        # This is equivalent to private, because no other container can join the namespace.
+        elif (key, mode) == ("Ipc", "shareable"):
             task.standalone.spellings["IpcMode"] = mode
         elif mode not in ("", "private"):
             raise host.error(f"{key}Mode", f"{mode!r} is not supported: use host or private")
 
 
 def port_key(text: str) -> str:
-    """Returns a container port with its protocol, such as ``80/tcp``."""
+    """Returns a container port in the form ``80/tcp``, adding ``/tcp`` if it has no protocol."""
     return text if "/" in text else f"{text}/tcp"
 
 
 def publish_exposed_ports(spec: ServiceSpec, image_ports: Iterable[str] = ()) -> bool:
-    """Adds the ports that ``-P`` publishes, given those that the image exposes. Returns whether any were missing."""
+    """Implements ``docker run -P``, by adding each exposed port that is not yet published to a container's spec.
+
+    `image_ports` are the ports that the image exposes, such as ``80/tcp``. Nothing changes if the container did not ask
+    for ``-P``, or uses the ``host`` or ``none`` network. Returns whether any ports were added.
+    """
     if not spec.task.standalone.publish_all or spec.task.container.namespaces.network:
         return False
     published = {(port.target_port, port.protocol) for port in spec.endpoint.ports}
@@ -399,6 +431,6 @@ def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
             raise host.error("NetworkMode", f"the network {mode} cannot be combined with others")
         spec.task.container.namespaces.network = mode
         return
-    # As in Docker, endpoints that do not include the network of the mode take its place.
+    # As in Docker, if EndpointsConfig lists networks but not the one in NetworkMode, the listed networks replace it.
     names = others if others and mode not in endpoints.raw else [mode, *others]
     spec.task.networks.extend(read_attachment(name, endpoints.child(name)) for name in names)

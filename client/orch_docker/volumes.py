@@ -1,4 +1,4 @@
-"""Volumes in Docker's format."""
+"""Converts a node's volumes to the JSON of the Docker Engine API."""
 
 from __future__ import annotations
 

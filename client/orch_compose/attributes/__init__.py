@@ -1,5 +1,5 @@
-"""The tables of Compose attributes and their level of support.
+"""Tables that list every Compose attribute, its allowed YAML types and how far orch supports it.
 
-They drive validation, merging and the support matrix in ``docs/reference/compose.md``. Sources: the Compose
-Specification's schema and docker/cli's stack loader.
+The tables drive validation, merging and the support matrix in ``docs/reference/compose.md``. They are based on the
+Compose Specification's schema and docker/cli's stack loader.
 """

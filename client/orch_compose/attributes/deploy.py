@@ -1,4 +1,4 @@
-"""The attributes under a service's ``deploy``."""
+"""The tables of Compose attributes under a service's ``deploy`` key, with orch's level of support for each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The attributes under ``x-orch``. Those of a service follow from the rows in `orch_model.x_orch_settings`."""
+"""The tables of attributes under ``x-orch``, the key for orch's own settings on a service or a volume.
+
+The table for services is generated from the settings in `orch_model.x_orch_settings`, and the table for volumes from
+the volume policies.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ PORT_CHECK: Final[Table] = {
     "http": supported(SCALAR | Shape.TABLE, "`8080/healthz` or `/healthz`; 200 to 399 pass", HTTP_CHECK, Merge.REPLACE),
     "tcp": supported(note="a port that must accept connections"),
 }
-#: The shapes of the settings that have their own parser.
+#: The table entries of the settings that have their own parser, whose YAML shape cannot be derived from a syntax.
 _OWN_SHAPES: Final[Table] = {
     "routes": supported(STRING_OR_LIST | Shape.ENTRIES, children=ROUTE, merge=Merge.REPLACE),
     "healthcheck": supported(Shape.TABLE, children=PORT_CHECK, merge=Merge.REPLACE),

@@ -1,4 +1,4 @@
-"""The attributes of a service."""
+"""The tables of a service's Compose attributes, with the allowed YAML types and orch's level of support for each."""
 
 from __future__ import annotations
 

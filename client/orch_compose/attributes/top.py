@@ -1,4 +1,4 @@
-"""The top level of a file, with its networks, volumes, secrets and configs."""
+"""The tables of Compose attributes at the top level of a file, including networks, volumes, secrets and configs."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ _NUMERIC_USER: Final = re.compile(r"([0-9]+|root)(?::([0-9]+|root))?")
 
 
 def container_of(out: Translation, spec: ServiceSpec) -> Table:
-    """Returns a container without its mounts and ports."""
+    """Returns the Kubernetes container for a service. The caller adds the volume mounts and ports."""
     name = spec.annotations.name
     container = spec.task.container
     command = _escaped(take(container, "entrypoint"))
@@ -41,7 +41,8 @@ def container_of(out: Translation, spec: ServiceSpec) -> Table:
     has_entrypoint = take(container, "entrypoint_set")
     has_args = take(container, "args_set")
     if has_entrypoint and not command:
-        # Only a command replaces the image's entrypoint, so the arguments become one.
+        # The service clears the image's entrypoint. Kubernetes overrides an entrypoint only with a non-empty `command`,
+        # so the arguments become the command.
         command = args
         args = []
     if (has_entrypoint or has_args) and not (command or args):
@@ -70,7 +71,10 @@ def _pull_policy(container: ContainerSpec) -> str | None:
 
 
 def _escaped(words: Iterable[str]) -> list[str]:
-    """Kubernetes expands ``$(NAME)``, and reads ``$$`` as ``$``."""
+    """Escapes dollar signs in command words and environment values, so that Kubernetes passes them on literally.
+
+    Kubernetes would otherwise expand ``$(NAME)``, and read ``$$`` as ``$``.
+    """
     return [re.sub(r"\$(?=[$(])|(?<=\$)\$", "$$", word) for word in words]
 
 
@@ -94,7 +98,7 @@ def _resources(task: TaskSpec) -> Table:
         return compact(cpu=f"{millicores}m" if millicores else None, memory=quantity(size_bytes))
 
     limits = amounts(task.resources.limits)
-    # Without a request, Kubernetes would reserve the whole limit.
+    # Kubernetes defaults a missing request to the limit, so a limit without a reservation gets a request of 0.
     requests = dict.fromkeys(limits, "0") | amounts(task.resources.reservations)
     for request in task.container.device_requests:
         if request.count:
@@ -125,8 +129,9 @@ def _security(container: ContainerSpec) -> Table:
     dropped = list(map(capability_name, take(container, "cap_drop")))
     privileged = take(privileges, "privileged")
     may_escalate = take(privileges, "allow_new_privileges", default=True)
-    if not may_escalate and (privileged or "SYS_ADMIN" in added):  # Kubernetes refuses this combination.
-        privileges.allow_new_privileges = False  # put back, so that it is reported as left out
+    # Kubernetes refuses allowPrivilegeEscalation: false for such a container.
+    if not may_escalate and (privileged or "SYS_ADMIN" in added):
+        privileges.allow_new_privileges = False  # Restore the field, so that it is reported as left out.
         may_escalate = True
     is_unconfined = privileges.seccomp == "unconfined"
     if is_unconfined:
@@ -142,7 +147,11 @@ def _security(container: ContainerSpec) -> Table:
 
 
 def _lifecycle(container: ContainerSpec) -> Table:
-    """Kubernetes has one hook for each moment."""
+    """Translates a container's ``post_start`` and ``pre_stop`` hooks into Kubernetes's ``lifecycle``.
+
+    Kubernetes allows only one hook per event, so only the first of each is translated. If there is no ``pre_stop``
+    hook, the stop delay becomes a ``preStop`` sleep.
+    """
     hooks: Table = {}
     for key, own in (("postStart", container.post_start), ("preStop", container.pre_stop)):
         if own:
@@ -155,7 +164,11 @@ def _lifecycle(container: ContainerSpec) -> Table:
 
 
 def _probes(health: HealthConfig) -> Table:
-    """A check decides both whether a task gets traffic and whether it is replaced, so it becomes all three probes."""
+    """Translates a health check into a container's startup, readiness and liveness probes.
+
+    All three are needed because orch's one check decides both whether a task gets traffic and whether it is replaced.
+    The result is empty if there is no check.
+    """
     form, *words = take(health, "test") or [""]
     action: Table
     if health.http.port:

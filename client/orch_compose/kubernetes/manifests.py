@@ -1,4 +1,4 @@
-"""Translates a whole stack, and writes the result as YAML."""
+"""Translates a whole stack into Kubernetes objects, and writes them as YAML for ``kubectl apply``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Dumper(QuotingDumper):
         return True
 
 
-# Kubernetes reads these as booleans too.
+# Quote the strings y and n, because Kubernetes's YAML parser reads them as booleans.
 _Dumper.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"[yYnN]$"), list("yYnN"))
 _Dumper.add_representer(
     str, lambda dumper, text: dumper.represent_scalar("tag:yaml.org,2002:str", text, "|" if "\n" in text else None)
@@ -35,17 +35,21 @@ _Dumper.add_representer(
 
 @dataclass(frozen=True)
 class KubernetesManifests:
-    """A stack in Kubernetes's terms. It has no secret values."""
+    """The result of translating a stack for Kubernetes: the objects, with notes and manual steps for the user.
 
-    #: The objects, starting with the stack's namespace.
+    It never contains the values of secrets.
+    """
+
+    #: The Kubernetes objects, starting with the stack's Namespace.
     objects: tuple[dict[str, Any], ...]
-    #: What could not be expressed, or behaves differently. Each starts with its place in the stack file.
+    #: Messages about settings that could not be translated, or that behave differently on Kubernetes. Each message
+    #: starts with the setting's place in the stack file.
     notes: tuple[str, ...]
-    #: The commands that create the secrets and configs that are left out.
+    #: The kubectl commands that the user must run to create the Secrets and ConfigMaps that `objects` lacks.
     steps: tuple[str, ...]
 
     def remarks(self) -> list[str]:
-        """Returns the notes and steps under their headings, as lines."""
+        """Returns `notes` and `steps` as lines of text for the user, each group under a heading."""
         groups = {
             "Not expressed, or different on Kubernetes:": self.notes,
             "Create these in the namespace:": self.steps,
@@ -54,21 +58,22 @@ class KubernetesManifests:
         for title, items in groups.items():
             if items:
                 lines += [title, *(f"  {item}" for item in items)]
-        # A line break in a name would end the comment in the YAML file.
+        # Escape unprintable characters, because a line break in a name would end the comment in the YAML file.
         return [line if line.isprintable() else ascii(line) for line in lines]
 
     def to_yaml(self) -> str:
-        """Returns a file for ``kubectl apply``, which starts with the remarks as comments."""
+        """Returns the objects as a YAML file for ``kubectl apply``, with the notes and steps as comments at the top."""
         documents = yaml.dump_all(self.objects, Dumper=_Dumper, sort_keys=False, width=2**30)
         return "".join(f"# {line}\n" for line in self.remarks()) + documents
 
 
 def translate(loaded: LoadedStack) -> KubernetesManifests:
-    """Translates a stack as the loader returns it."""
+    """Translates a loaded stack into Kubernetes objects, with notes on whatever could not be translated."""
     out = Translation(copy.deepcopy(loaded.spec))
     stack = out.stack
     services = {item.annotations.name: item for item in stack.services}
-    # Services whose names are already valid choose first, so that they keep them.
+    # Assign Kubernetes names first to the services whose names are already valid, so that they keep their names if
+    # another service's sanitised name collides.
     for name in sorted(services, key=lambda name: dns_label(out.key(name)) != out.key(name)):
         out.name("service", name)
     _note_names(out, services)
@@ -89,7 +94,11 @@ def translate(loaded: LoadedStack) -> KubernetesManifests:
 
 
 def _pods(out: Translation, services: dict[str, ServiceSpec]) -> dict[str, list[ServiceSpec]]:
-    """Returns the members of each pod, by the name of its main service. Each sidecar comes after its target."""
+    """Groups the services into pods, and returns the members of each pod by the name of its main service.
+
+    In each list, a sidecar comes after its target, the service whose network namespace it joins. Each sidecar also gets
+    a note that on Kubernetes it keeps running while its target is down.
+    """
     pods: dict[str, list[ServiceSpec]] = {}
     for name, spec in sorted(services.items(), key=lambda item: len(target_chain(item[1], services))):
         targets = target_chain(spec, services)
@@ -100,7 +109,11 @@ def _pods(out: Translation, services: dict[str, ServiceSpec]) -> dict[str, list[
 
 
 def _note_names(out: Translation, services: dict[str, ServiceSpec]) -> None:
-    """Notes the uses of full names such as ``shop_db`` and ``tasks.db``, and networks that keep services apart."""
+    """Adds notes about DNS names and network isolation that work differently on Kubernetes.
+
+    Names such as ``shop_db`` and ``tasks.db`` do not resolve there, so each use in an environment variable, argument or
+    config is noted. So are multiple networks, which no longer isolate services, and external networks.
+    """
     stack = out.stack
     texts = [text for spec in stack.services for text in (*spec.task.container.env, *spec.task.container.args)]
     texts += [config.data.decode(errors="replace") for config in stack.configs]
@@ -120,11 +133,12 @@ def _note_the_rest(out: Translation) -> None:
     for secret in stack.secrets:
         take(secret, "data")
     for volume in stack.volumes:
-        take(volume, "driver_options")  # noted where it is mounted
+        take(volume, "driver_options")  # The options get a note where the volume is mounted.
     if any(spec.task.container.secret_env for spec in stack.services):
         out.notes.append("secrets: a variable keeps the line end of its secret: create the secret without one")
     for section in ("external_secrets", "external_configs"):
-        take(stack, section)  # The steps create those that are used.
+        # Each external secret or config that a service uses already has a kubectl command in `out.steps`.
+        take(stack, section)
     for section in ("services", "networks", "volumes", "secrets", "configs"):
         for item in take(stack, section):
             name = take(item.annotations, "name")

@@ -1,4 +1,4 @@
-"""Translates names, ports and routes into Services and Ingresses."""
+"""Translates a service's DNS names, published ports and routes into Kubernetes Services and Ingresses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ _SERVICE_NAME: Final = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")
 
 
 def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table) -> None:
-    """Adds a headless Service for each name of a pod. It resolves to the ready pods, so it needs no list of ports."""
+    """Adds a headless Service for each DNS name of a pod: the names of its members, and their network aliases.
+
+    A headless Service resolves directly to the ready pods, so it needs no list of ports. A name that is invalid on
+    Kubernetes, or belongs to another service, gets a note instead.
+    """
     own = {out.name("service", spec.annotations.name): spec.annotations.name for spec in members}
     others = {out.name("service", spec.annotations.name) for spec in out.stack.services} - own.keys()
     aliases = [alias.lower() for item in members[0].task.networks for alias in take(item, "aliases")]
@@ -30,11 +34,16 @@ def add_names(out: Translation, members: Sequence[ServiceSpec], selector: Table)
 
 
 def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Table]:
-    """Adds a load balancer for the ports that all nodes publish. Returns the ports that a pod takes on its own node."""
+    """Translates a service's published ports, adding a LoadBalancer Service for those in ingress mode.
+
+    Returns:
+        The container's ``ports`` entries, with ``hostPort``, for the ports that are in host mode or bound to an
+        address.
+    """
     balanced = []
     own = []
     taken = set()
-    for port in sorted(spec.endpoint.ports, key=lambda port: not port.published_port):  # chosen numbers first
+    for port in sorted(spec.endpoint.ports, key=lambda port: not port.published_port):  # explicit port numbers first
         protocol = enum_word(types.PortProtocol, take(port, "protocol", types.PORT_PROTOCOL_TCP)).upper()
         target = take(port, "target_port")
         published = take(port, "published_port", target)
@@ -43,7 +52,7 @@ def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Tabl
         key = (address, published, protocol)
         if key in taken:
             out.note(spec.annotations.name, f"only one port can be published as {published}/{protocol.lower()}")
-        elif mode == types.PUBLISH_MODE_HOST or address:  # A port on 127.0.0.1 must not become public.
+        elif mode == types.PUBLISH_MODE_HOST or address:  # A load balancer would make a port on 127.0.0.1 public.
             own.append(compact(containerPort=target, hostPort=published, protocol=protocol, hostIP=address))
         else:
             entry = {"name": f"{protocol.lower()}-{published}", "port": published, "targetPort": target}
@@ -56,7 +65,10 @@ def add_ports(out: Translation, spec: ServiceSpec, selector: Table) -> list[Tabl
 
 
 def add_ingress(out: Translation, spec: ServiceSpec, selector: Table) -> None:
-    """Adds an Ingress for the routes, and the Service behind it."""
+    """Adds an Ingress for a service's routes, and the Kubernetes Service that is its backend.
+
+    Redirects and routes whose host has access rules are left out with a note, because an Ingress can express neither.
+    """
     full_name = spec.annotations.name
     rules = []
     tls = {}

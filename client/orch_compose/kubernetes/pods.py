@@ -1,4 +1,4 @@
-"""Translates a service, with those that share its network, into the template of a pod."""
+"""Translates a service and its sidecars into a Kubernetes pod template."""
 
 from __future__ import annotations
 
@@ -35,10 +35,11 @@ _NODE_LABELS: Final = {
 
 
 def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool) -> Table:
-    """Returns the template, and adds the objects that it needs. Each sidecar must come after its target.
+    """Returns the pod template for a main service and its sidecars, and adds the objects that the pod needs to `out`.
 
-    A sidecar's target becomes an init container that keeps running, so it starts before its sidecars and stops after
-    them.
+    `members` starts with the main service, and each sidecar must come after its target, the service whose network
+    namespace it joins. A target becomes an init container that keeps running (``restartPolicy: Always``), so that it
+    starts before its sidecars and stops after them.
     """
     main = members[0]
     volumes: list[Table] = []
@@ -49,12 +50,12 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
     targets = {sidecar_target(spec.task) for spec in members}
     for sidecar in members[1:]:
         take(sidecar.task.container.namespaces, "network")
-        take(sidecar, "mode")  # that of its main service
+        take(sidecar, "mode")  # A sidecar has the mode of its main service.
     selector = {"app.kubernetes.io/name": out.name("service", main.annotations.name)}
     add_names(out, members, selector)
     for spec in members:
         own = spec.task.container
-        # Kubernetes counts the delay as part of the grace period.
+        # Kubernetes counts the stop delay (a preStop sleep) as part of the grace period, so the two are added.
         stop_ms = max(stop_ms, take(own, "stop_grace_ms", defaults.STOP_GRACE_MS) + own.stop_delay_ms)
         annotations |= take_annotations(own) | take_annotations(own, "oci_annotations")
         mounts = mounts_of(out, spec, volumes, is_global=is_global)
@@ -63,7 +64,8 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
             init_containers.append(container | {"restartPolicy": "Always"})
         else:
             containers.append(container)
-    containers[0] |= compact(ports=add_ports(out, main, selector))  # The host ports of an init container are ignored.
+    # The ports go on a regular container, because Kubernetes ignores the host ports of an init container.
+    containers[0] |= compact(ports=add_ports(out, main, selector))
     add_ingress(out, main, selector)
     if main.task.container.sysctls:
         out.note(main.annotations.name, "a kubelet refuses most sysctls unless it lists them in allowedUnsafeSysctls")
@@ -72,7 +74,8 @@ def pod_of(out: Translation, members: Sequence[ServiceSpec], *, is_global: bool)
         containers=containers,
         volumes=volumes,
         terminationGracePeriodSeconds=seconds(stop_ms),
-        # Variables such as DB_PORT=tcp://… break many images, and the token would be mounted below /run/secrets.
+        # Service links inject variables such as DB_PORT=tcp://…, which break many images. The service account token
+        # would be mounted below /run/secrets.
         enableServiceLinks=False,
         automountServiceAccountToken=False,
         **_settings(main.task.container),
@@ -90,11 +93,11 @@ def _settings(container: ContainerSpec) -> Table:
             take(modes, field)
         if mode == "host":
             shared[key] = True
-    # Kubernetes takes groups only by ID. The others stay, and are reported as left out.
+    # Kubernetes accepts only numeric group IDs. Other groups stay in the spec, and so are reported as left out.
     groups = [int(group) for group in container.groups if group.isdecimal() and int(group) <= LARGEST_ID]
     container.groups[:] = [group for group in container.groups if not (group.isdecimal() and int(group) in groups)]
     hosts = [item for item in container.hosts if item.address != HOST_GATEWAY]
-    # Kubernetes refuses the sysctls of a namespace that is the node's.
+    # Kubernetes refuses sysctls for a network or IPC namespace that the pod shares with the node.
     names = [
         name for name in container.sysctls if not shared.get("hostNetwork" if name.startswith("net.") else "hostIPC")
     ]

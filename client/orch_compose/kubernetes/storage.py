@@ -1,4 +1,4 @@
-"""Translates mounts, secrets and configs into the volumes of a pod, with their claims and ConfigMaps."""
+"""Translates mounts, secrets and configs into a pod's volumes, with their PersistentVolumeClaims and ConfigMaps."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 _SHM: Final = "/dev/shm"  # noqa: S108 - a mount target
 _CLAIM_SIZE: Final = "10Gi"
-#: Where a claim has the volume's files. Its root may contain lost+found, which databases refuse.
+#: The subdirectory of a PersistentVolumeClaim that is mounted. The claim's root may contain lost+found, and databases
+#: refuse to initialise a directory that is not empty.
 _CLAIM_DIRECTORY: Final = "data"
 
 
 def add_config_maps(out: Translation) -> None:
-    """Adds a ConfigMap for each config whose content the stack has."""
+    """Adds a Kubernetes ConfigMap for each config that the stack defines itself. External configs get none."""
     for config in out.stack.configs:
         data = take(config, "data")
         try:
@@ -34,7 +35,11 @@ def add_config_maps(out: Translation) -> None:
 
 
 def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_global: bool) -> list[Table]:
-    """Returns a container's mounts, and adds their sources to the pod's `volumes`."""
+    """Returns the ``volumeMounts`` of a service's container, and appends the volumes they need to the pod's `volumes`.
+
+    This covers mounts, ``shm_size``, secrets and configs. If `is_global`, a named volume without driver options becomes
+    a ``hostPath`` instead of a claim, because each node has its own data.
+    """
     container = spec.task.container
     mounts = []
 
@@ -71,8 +76,8 @@ def mounts_of(out: Translation, spec: ServiceSpec, volumes: list[Table], *, is_g
 
 
 def _add_volume(volumes: list[Table], source: Table) -> str:
-    """Returns the name of the pod's volume for a source, and adds it if necessary."""
-    if "emptyDir" not in source:  # two of these look alike, but must not share their files
+    """Adds a volume with the given source to a pod's `volumes`, or reuses an identical one, and returns its name."""
+    if "emptyDir" not in source:  # Two emptyDir sources can be identical, but must not share their files.
         for volume in volumes:
             if volume.items() >= source.items():
                 return str(volume["name"])
@@ -82,7 +87,11 @@ def _add_volume(volumes: list[Table], source: Table) -> str:
 
 
 def _mode(file: types.FileTarget) -> int | None:
-    """The file will belong to root, so a mode for another owner would lock the application out."""
+    """Returns the ``defaultMode`` for a mounted secret or config, or None to use Kubernetes's default.
+
+    On Kubernetes the file belongs to root. The mode is therefore dropped if the stack names another owner, since it
+    could make the file unreadable to the application. A mode with setuid, setgid or sticky bits is dropped too.
+    """
     is_plain = file.HasField("mode") and not file.mode & ~0o777
     return take(file, "mode") if is_plain and {file.uid, file.gid} <= {"", "0"} else None
 
@@ -91,7 +100,7 @@ def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bo
     file_system = file_system_of(mount)
     kind = take(mount, "type")
     source = take(mount, "source")
-    take_annotations(mount.volume)  # They repeat those of the top-level volume.
+    take_annotations(mount.volume)  # The mount's labels repeat those of the top-level volume.
     if kind == types.MOUNT_TYPE_BIND:
         take(mount.bind, "create_on_only_node")
         remark = "; Kubernetes has no Docker API" if source.endswith("docker.sock") else ""
@@ -102,14 +111,14 @@ def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bo
         return {"image": {"reference": source}}
     if kind == types.MOUNT_TYPE_TMPFS:
         return {"emptyDir": compact(medium="Memory", sizeLimit=quantity(take(mount.tmpfs, "size_bytes")))}
-    take(mount.volume, "no_copy")  # Kubernetes never copies.
+    take(mount.volume, "no_copy")  # Kubernetes never copies the image's files into a new volume.
     if not source:
         return {"emptyDir": {}}
     name = out.name("volume", source)
     is_shared = file_system is not None and file_system.type in NETWORK_TYPES
     if take(mount.volume, "driver").options:
         out.note(source, "its driver_opts are left out: create a PersistentVolume with them for the claim", "volumes")
-    elif is_global:  # each node has its own data
+    elif is_global:  # Each node of a global service has its own data.
         return {"hostPath": {"path": f"/var/lib/{out.namespace}-volumes/{name}", "type": "DirectoryOrCreate"}}
     claim = {
         "accessModes": ["ReadWriteMany" if is_shared else "ReadWriteOnce"],
@@ -123,7 +132,7 @@ def _source(out: Translation, service: str, mount: types.Mount, *, is_global: bo
 
 
 def exclusive_claims(out: Translation, volumes: list[Table]) -> list[str]:
-    """Returns the claims among a pod's volumes that only one node can mount."""
+    """Returns the names of the ReadWriteOnce claims among a pod's volumes, which only one node at a time can mount."""
     used = (item["persistentVolumeClaim"]["claimName"] for item in volumes if "persistentVolumeClaim" in item)
     return [
         name for name in used if "ReadWriteOnce" in out.objects["PersistentVolumeClaim", name]["spec"]["accessModes"]

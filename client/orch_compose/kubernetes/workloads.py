@@ -15,28 +15,32 @@ from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import AutoscaleConfig, ServiceSpec
 
 _CONCURRENCY: Final = {types.OVERLAP_SKIP: "Forbid", types.OVERLAP_QUEUE: "Forbid", types.OVERLAP_REPLACE: "Replace"}
-#: What Kubernetes's cron lacks: the last day, the last or nth weekday, and 7 for Sunday.
+#: Matches the cron syntax that orch has and Kubernetes lacks: the last day (L), the last or nth weekday (L, #), and 7
+#: for Sunday.
 _OWN_CRON: Final = re.compile(r"(?<![A-Z])L|#|7\S*$", re.IGNORECASE)
 _LONGEST_SCALE_DOWN_DELAY_S: Final = 3600
 
 
 def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited: bool) -> list[str]:
-    """Adds the objects for a pod, and returns its claims that only one node can mount.
+    """Adds the Deployment, DaemonSet, Job or CronJob for a pod, together with the other objects that the pod needs.
 
     Args:
-        out: the translation.
-        members: the service, and then those that share its network.
-        is_awaited: whether another service waits for it to complete.
+        out: the translation that receives the objects.
+        members: the pod's main service, followed by its sidecars.
+        is_awaited: whether another service's ``depends_on`` waits for the main service to complete.
+
+    Returns:
+        The names of the pod's ReadWriteOnce claims, which only one node can mount.
     """
     spec = members[0]
     mode = spec.mode.WhichOneof("mode") or "replicated"
     name = out.name("service", spec.annotations.name)
     annotations = take_annotations(spec.annotations)
-    cores = cpu_basis(spec.task)[0]  # before the resources are taken
+    cores = cpu_basis(spec.task)[0]  # This must come before `pod_of`, which clears the resources.
     template = pod_of(out, members, is_global=mode == "global")
     claims = exclusive_claims(out, template["spec"].get("volumes", []))
     condition = spec.task.restart.condition
-    # A Deployment would run such an application again and again.
+    # A service that is meant to run once becomes a Job, because a Deployment would restart it after every exit.
     runs_once = condition == types.RESTART_CONDITION_NONE or (is_awaited and condition != types.RESTART_CONDITION_ANY)
     if mode.endswith("_job") or (runs_once and mode == "replicated"):
         job = _job(out, spec, template)
@@ -56,7 +60,7 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
     replicas = take(spec.mode.replicated, "replicas")
     if spec.HasField("autoscale") and spec.autoscale.cpu_share:
         _add_autoscaler(out, spec.autoscale, name, cores)
-        replicas = None  # Otherwise each `kubectl apply` would reset the count.
+        replicas = None  # The autoscaler sets the count, and each `kubectl apply` would reset it.
     strategy = {"type": "Recreate"} if claims else _rolling_update(spec)
     out.add("apps/v1", "Deployment", name, annotations, spec=compact(replicas=replicas, strategy=strategy, **body))
     if claims and replicas != 1:
@@ -67,7 +71,8 @@ def add_workload(out: Translation, members: Sequence[ServiceSpec], *, is_awaited
 def _rolling_update(spec: ServiceSpec) -> Table:
     count = take(spec.update, "parallelism", defaults.UPDATE_PARALLELISM) or "100%"
     surges = take(spec.update, "order") == types.UPDATE_ORDER_START_FIRST
-    if spec.update.failure_action == types.FAILURE_ACTION_PAUSE:  # A rollout stalls at a pod that is not ready.
+    # Kubernetes does the equivalent of a pause: its rollout stalls at a pod that is not ready.
+    if spec.update.failure_action == types.FAILURE_ACTION_PAUSE:
         take(spec.update, "failure_action")
     return {
         "type": "RollingUpdate",
@@ -87,7 +92,7 @@ def _job(out: Translation, spec: ServiceSpec, template: Table) -> Table:
         parallelism = take(job, "max_concurrent", completions)
     else:
         completions = parallelism = take(spec.mode.replicated, "replicas")
-    default = 0 if spec.schedule.cron else None  # A scheduled run is retried only on request.
+    default = 0 if spec.schedule.cron else None  # A scheduled run is retried only if max_attempts is set.
     never_restarts = take(restart, "condition") == types.RESTART_CONDITION_NONE
     retries = 0 if never_restarts else take(restart, "max_attempts") or default
     template["spec"]["restartPolicy"] = "Never"
@@ -104,14 +109,18 @@ def _cron_job(out: Translation, spec: ServiceSpec, job: Table) -> Table:
         schedule=cron,
         timeZone=take(schedule, "time_zone", "Etc/UTC"),
         concurrencyPolicy=_CONCURRENCY[overlap],
-        # Without a deadline, a run that was forbidden starts when the previous one ends.
+        # Without a deadline, Kubernetes would not skip an overlapping run, but start it when the previous run ends.
         startingDeadlineSeconds=60 if overlap == types.OVERLAP_SKIP else None,
         jobTemplate={"spec": compact(activeDeadlineSeconds=seconds(take(schedule, "timeout_ms")) or None, **job)},
     )
 
 
 def _add_autoscaler(out: Translation, autoscale: AutoscaleConfig, name: str, cores: float) -> None:
-    """The target is an amount of CPU, because Kubernetes takes a percentage only of a reservation."""
+    """Adds a HorizontalPodAutoscaler that scales the Deployment `name` by CPU usage.
+
+    The target is an absolute amount, the configured share of `cores`. Kubernetes supports a percentage only of a CPU
+    request, which the service may not have.
+    """
     target = {"type": "AverageValue", "averageValue": f"{max(1, round(1000 * cores * take(autoscale, 'cpu_share')))}m"}
     delay_s = seconds(take(autoscale, "scale_down_delay_ms", defaults.AUTOSCALE_SCALE_DOWN_DELAY_MS))
     body = {

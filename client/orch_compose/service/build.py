@@ -1,4 +1,4 @@
-"""Parses ``build``."""
+"""Parses a service's ``build`` attribute into the description of an image build."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from orch_model.images.references import image_reference_problem
 
 
 def read_build(view: MappingView, image: str, root: MappingView, project: Project) -> Build | None:
-    """Returns the service's build, or None if it has no valid ``build``.
+    """Parses a service's ``build`` into the description of an image build. Returns None if it has no valid ``build``.
 
     Args:
-        view: The service.
-        image: The name of the resulting image.
-        root: The whole file.
+        view: The service's definition.
+        image: The name to give the built image.
+        root: The whole file, in which ``service:NAME`` build contexts are looked up.
         project: The project that the service belongs to.
     """
     node = view.get("build")
@@ -77,7 +77,10 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
 
 
 def _is_insecure(table: MappingView) -> bool:
-    """Returns whether ``privileged`` or an entitlement allows ``RUN --security=insecure``."""
+    """Returns whether a build's ``privileged`` or ``entitlements`` allows ``RUN --security=insecure``.
+
+    Unknown entitlements are reported as errors.
+    """
     entitlements = table.unique_strings("entitlements")
     for word in entitlements:
         if word not in ("security.insecure", "network.host"):
@@ -87,7 +90,10 @@ def _is_insecure(table: MappingView) -> bool:
 
 
 def _build_contexts(table: MappingView, root: MappingView, project: Project) -> dict[str, str]:
-    """Returns the additional contexts by name. ``service:NAME`` refers to another service's image."""
+    """Returns a build's ``additional_contexts`` by name, each as a directory, a Git URL or ``docker-image://IMAGE``.
+
+    A context written as ``service:NAME`` is converted to the image of that service.
+    """
     result = {}
     for name, value in table.pairs("additional_contexts").items():
         text = value or ""
@@ -112,7 +118,10 @@ def _is_unknown_url(context: str) -> bool:
 
 
 def _caches(table: MappingView, key: str) -> list[str]:
-    """Returns the names of the caches under a key, and warns about those that orch cannot use."""
+    """Returns the image references of the registry caches in a build's ``cache_from`` or ``cache_to``.
+
+    Caches that orch does not support are left out with a warning.
+    """
     names = []
     for word in table.unique_strings(key):
         try:
@@ -131,7 +140,11 @@ def _build_network(table: MappingView) -> str:
 
 
 def _build_platforms(table: MappingView, service: MappingView) -> tuple[str, ...]:
-    """Returns at most one platform, because a deploy does not push its images."""
+    """Returns the platform to build an image for as a 1-tuple, or an empty tuple for the building node's platform.
+
+    A deploy does not push its images, so it cannot build for several platforms. If ``build.platforms`` lists several or
+    none, the service's ``platform`` is used, with a warning in the first case.
+    """
     platforms = tuple(table.unique_strings("platforms"))
     if len(platforms) > 1:
         which = service.text("platform") or "the platform of the building node"
@@ -148,13 +161,13 @@ def _service_platform(service: MappingView) -> tuple[str, ...]:
 
 
 def build_secret_keys(root: MappingView) -> frozenset[str]:
-    """Returns the secrets that the builds of a file name."""
+    """Returns the keys of all secrets that the services of a stack file list in ``build.secrets``."""
     tables = (service.view("build") for _, service in root.named("services"))
     return frozenset(source for table in tables for source, _ in _secret_uses(table))
 
 
 def _secret_uses(table: MappingView) -> Iterator[tuple[str, str]]:
-    """Yields the key of each secret in ``build.secrets``, and its ID in the Dockerfile."""
+    """Yields (key in the top-level ``secrets``, ID in the Dockerfile) for each entry of ``build.secrets``."""
     for node, path in table.items("secrets"):
         source = target = node.text if isinstance(node, ScalarNode) else ""
         if isinstance(node, MapNode):

@@ -12,7 +12,11 @@ from orch_proto.types_pb2 import Hook
 
 
 def read_command(service: MappingView, key: str) -> list[str] | None:
-    """Returns the command's arguments. None inherits the image's command, and an empty list clears it."""
+    """Parses a ``command`` or ``entrypoint`` into a list of arguments, splitting a string with shell quoting rules.
+
+    Returns None if the key is missing or invalid, in which case the image's value applies. An empty list clears the
+    image's value.
+    """
     node = service.get(key)
     if isinstance(node, ListNode):
         words = []
@@ -43,7 +47,10 @@ def read_command(service: MappingView, key: str) -> list[str] | None:
 
 
 def read_hooks(service: MappingView, key: str, variables: Mapping[str, str]) -> list[Hook]:
-    """Returns the hooks in order. A variable without a value is looked up in ``variables``."""
+    """Parses a service's ``post_start`` or ``pre_stop`` lifecycle hooks, in the order written.
+
+    A name without a value in a hook's ``environment`` takes its value from `variables`.
+    """
     hooks = []
     for node, path in service.items(key):
         view = MappingView(node, path, service.report)

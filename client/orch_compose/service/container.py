@@ -1,4 +1,4 @@
-"""Builds a service's ``ContainerSpec``."""
+"""Builds a service's ``ContainerSpec`` from its attributes in the stack file, and parses ``logging``."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HostEntry, LogDriver, SecretVariable, Ulimit
 from orch_support.text import did_you_mean, is_decimal
 
-#: From resolv.conf(5). Matches the node's limit in orch_network.limits.
+#: The number of name servers that resolv.conf(5) allows. It matches the node's limit in orch_network.limits.
 MAX_NAME_SERVERS: Final = 3
 _UNLIMITED: Final = -1
 _ENV_NAME = re.compile(r"[^=\0]+")
 
 
 def read_container(service: MappingView, image: str, project: Project) -> ContainerSpec:
-    """Returns the container spec of a service that runs ``image``. Problems go to the report."""
+    """Builds the container spec from a service's attributes in the stack file. Errors are added to the report."""
     stop_grace_ms = service.duration_ms("stop_grace_period")
     spec = ContainerSpec(
         image=image,
@@ -114,7 +114,7 @@ def _check_placeholders(service: MappingView, spec: ContainerSpec) -> None:
 def _commands(service: MappingView, spec: ContainerSpec) -> None:
     entrypoint = read_command(service, "entrypoint")
     if entrypoint is not None:
-        spec.entrypoint.extend([] if entrypoint == [""] else entrypoint)  # as in Docker
+        spec.entrypoint.extend([] if entrypoint == [""] else entrypoint)  # As in Docker, [""] clears the entrypoint.
         spec.entrypoint_set = True
     args = read_command(service, "command")
     if args is not None:
@@ -126,7 +126,11 @@ def _commands(service: MappingView, spec: ContainerSpec) -> None:
 
 
 def _environment(service: MappingView, project: Project) -> list[str]:
-    """Merges ``environment`` over the env files. The result is sorted so that reordering causes no update."""
+    """Returns a service's environment as ``NAME=value`` strings, with ``environment`` overriding the env files.
+
+    A name without a value is looked up in the project's variables, and left out if it is unset there. The result is
+    sorted, so that reordering the variables in the file does not cause an update.
+    """
     own = service.pairs("environment")
     values = {**read_env_files(service, project, own), **own}
     result = {}
@@ -148,7 +152,8 @@ def _secret_variables(own: MappingView, spec: ContainerSpec, project: Project) -
     for variable, key in sorted(own.label_pairs("secret_environment").items()):
         if key not in project.secrets:
             hint = did_you_mean(key, project.secrets) or "name a secret of the top-level `secrets:`"
-            table.error(variable, "there is no such secret", "", hint)  # Not quoted: it may be the value itself.
+            # The message omits `key`, because the user may have written the secret's value there.
+            table.error(variable, "there is no such secret", "", hint)
             continue
         use = SecretVariable(secret_name=project.secrets[key].name, variable=variable)
         spec.secret_env.append(use)
@@ -186,7 +191,8 @@ def _absolute(service: MappingView, key: str) -> str:
 
 def _hostname(service: MappingView) -> str:
     text = service.text("hostname")
-    if not text or "{{" in text:  # placeholders are filled in only for a task
+    # A hostname with placeholders cannot be validated until they are filled in for a task.
+    if not text or "{{" in text:
         return text or ""
     if not HOSTNAME.fullmatch(text) or len(text) > defaults.HOSTNAME_BYTES:
         service.error("hostname", f"{text!r} is not a valid hostname", "at most 64 ASCII characters without spaces")
@@ -210,7 +216,7 @@ def _stop_signal(service: MappingView) -> str:
 
 
 def read_ulimits(service: MappingView) -> list[Ulimit]:
-    """Returns the ulimits of a service or build."""
+    """Parses the ``ulimits`` of a service or a build, sorted by name. A limit of -1 means unlimited."""
     result = []
     table = service.view("ulimits")
     for name, node in sorted(table.node.entries.items()):
@@ -246,7 +252,7 @@ def _pull_policy(service: MappingView) -> str:
 
 
 def read_hosts(service: MappingView) -> list[HostEntry]:
-    """Returns the extra /etc/hosts entries of a service or build."""
+    """Parses the ``extra_hosts`` of a service or a build into entries for /etc/hosts."""
     table = service.view("extra_hosts")
     entries = [(name, address) for name in table.node.entries for address in table.strings(name)]
     entries += map(split_extra_host, service.unique_strings("extra_hosts"))
@@ -281,7 +287,10 @@ def _dns(service: MappingView, spec: ContainerSpec) -> None:
 
 
 def read_log_driver(view: MappingView) -> LogDriver | None:
-    """Returns the log driver and its options, or None for the cluster default."""
+    """Parses a service's ``logging`` into a log driver with options. Returns None for the cluster's default.
+
+    An unsupported driver is replaced with ``json-file``, and unsupported options are dropped, both with a warning.
+    """
     if not view:
         return None
     driver = view.text("driver") or "json-file"
@@ -319,7 +328,7 @@ def read_log_driver(view: MappingView) -> LogDriver | None:
 
 
 def _storage_size_bytes(service: MappingView) -> int:
-    """Returns ``storage_opt.size``, or 0 for the default."""
+    """Returns the size limit of the container's writable layer from ``storage_opt.size``, or 0 for the default."""
     table = service.view("storage_opt")
     for name in service.label_pairs("storage_opt"):
         if name != "size":

@@ -94,7 +94,7 @@ def read_restart(service: MappingView, deploy: MappingView) -> RestartPolicy | N
         view.warn("condition", f"{word} is read as any", "Swarm supports none, on-failure and any")
         word = "any"
     elif word is not None and word not in _CONDITIONS:
-        view.choice("condition", tuple(_CONDITIONS))  # reports the error
+        view.choice("condition", tuple(_CONDITIONS))  # called only to report the error
         word = None
     policy = RestartPolicy(
         condition=_CONDITIONS[word or "any"],
@@ -126,7 +126,10 @@ def _legacy_restart(service: MappingView) -> RestartPolicy | None:
 
 
 def read_update(view: MappingView, *, rollback: bool) -> UpdateConfig | None:
-    """Parses ``update_config`` or ``rollback_config``. Returns None for the defaults."""
+    """Parses a service's ``update_config``, or its ``rollback_config`` if `rollback` is true.
+
+    Returns None if the mapping is missing or empty, in which case the defaults apply.
+    """
     if not view:
         return None
     action = view.choice("failure_action", tuple(_ACTIONS)) or "pause"
@@ -152,7 +155,7 @@ def read_update(view: MappingView, *, rollback: bool) -> UpdateConfig | None:
 
 
 def read_placement(service: MappingView, deploy: MappingView) -> Placement | None:
-    """Parses constraints, preferences, the per-node limit and the platform."""
+    """Parses a service's ``deploy.placement`` and ``platform``. Returns None if they do not affect placement."""
     view = deploy.view("placement")
     result = Placement(max_replicas_per_node=view.integer("max_replicas_per_node") or 0)
     if result.max_replicas_per_node and deploy.text("mode") in ("global", "global-job"):

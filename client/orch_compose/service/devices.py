@@ -11,7 +11,10 @@ from orch_proto.types_pb2 import DeviceMapping, DeviceRequest
 
 
 def read_devices(service: MappingView) -> list[DeviceMapping]:
-    """Returns the service's devices, sorted by container path."""
+    """Parses the host devices in a service's ``devices``, sorted by their path in the container.
+
+    CDI names such as ``vendor.com/class=name`` are skipped, because `read_device_requests` handles them.
+    """
     result = []
     for node, path in service.items("devices"):
         if _cdi_name(node, path, service):
@@ -22,7 +25,7 @@ def read_devices(service: MappingView) -> list[DeviceMapping]:
             words = [source, view.text("target") or source, view.text("permissions") or "rwm"]
         elif isinstance(node, ScalarNode):
             words = node.text.split(":")
-            if len(words) == 2 and _is_permissions(words[1]):  # HOST:rwm leaves out the container's path
+            if len(words) == 2 and _is_permissions(words[1]):  # The form HOST:rwm omits the path in the container.
                 words.insert(1, words[0])
         else:
             continue
@@ -48,7 +51,7 @@ def _is_permissions(text: str) -> bool:
 
 
 def read_device_rules(service: MappingView) -> list[str]:
-    """Returns the cgroup rules that allow devices by major and minor number."""
+    """Returns a service's ``device_cgroup_rules``, such as ``c 189:* rwm``, and reports any that are malformed."""
     rules = service.unique_strings("device_cgroup_rules")
     for rule in rules:
         if not DEVICE_RULE.fullmatch(rule):
@@ -58,7 +61,10 @@ def read_device_rules(service: MappingView) -> list[str]:
 
 
 def read_device_requests(service: MappingView) -> list[DeviceRequest]:
-    """Returns what ``gpus``, ``deploy.resources.reservations.devices`` and the CDI names in ``devices`` ask for."""
+    """Returns a service's requests for GPUs and other CDI (Container Device Interface) devices.
+
+    They come from ``gpus``, from ``deploy.resources.reservations.devices`` and from the CDI names in ``devices``.
+    """
     requests = []
     reservations = service.view("deploy").view("resources").view("reservations")
     for view, key in ((service, "gpus"), (reservations, "devices")):
@@ -74,7 +80,7 @@ def read_device_requests(service: MappingView) -> list[DeviceRequest]:
             except ValueError as error:
                 service.report.error(node.mark, path, str(error))
             else:
-                if count != 0:  # 0 asks for nothing, unlike a missing count
+                if count != 0:  # A count of 0 requests no devices, whereas a missing count requests all.
                     requests += parsed
     names = [_cdi_name(node, path, service) for node, path in service.items("devices")]
     if any(names):
@@ -83,7 +89,7 @@ def read_device_requests(service: MappingView) -> list[DeviceRequest]:
 
 
 def _count(view: MappingView, key: str) -> int | None:
-    """Returns a number of devices, or -1 for all."""
+    """Parses the device count at `key`. Returns -1 for ``all``, and None if the count is missing or invalid."""
     node = view.scalar(key)
     return -1 if node is not None and node.text == ALL else view.integer(key, -1, defaults.NODE_DEVICES)
 

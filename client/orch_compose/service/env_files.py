@@ -11,10 +11,10 @@ from orch_compose.syntax.view import MappingView
 
 
 def read_env_files(service: MappingView, project: Project, environment: Mapping[str, str | None]) -> dict[str, str]:
-    """Returns the variables of all env files; later files win. Problems go to the report.
+    """Returns the variables in a service's ``env_file`` entries, with later files overriding earlier ones.
 
     As in Compose, ``$NAME`` is looked up in the project's variables, the service's ``environment``, the file itself,
-    and earlier files, in that order.
+    and earlier files, in that order. Errors are added to the project's report.
     """
     own = {name: value for name, value in environment.items() if value is not None}
     values: dict[str, str] = {}
@@ -49,7 +49,11 @@ def read_env_files(service: MappingView, project: Project, environment: Mapping[
 
 
 def read_text(full: str, mark: Mark, path: str, project: Project, *, required: bool | None = None) -> str:
-    """Returns the text of a file, which is empty if it cannot be read. Only env files have ``required``."""
+    """Returns the text of the env file or label file at the path `full`, or "" if it is unreadable or too large.
+
+    Errors are reported at `mark` and the attribute path `path`. `required` is an env file's ``required`` option: if it
+    is False, a missing file is not an error. Label files have no such option, and pass None.
+    """
     try:
         data = project.read_file(full, MAX_BYTES)
     except OSError as error:

@@ -11,7 +11,7 @@ from orch_proto.types_pb2 import HealthConfig
 
 
 def read_healthcheck(view: MappingView) -> HealthConfig | None:
-    """Returns the health check, or None to inherit the image's."""
+    """Parses a service's ``healthcheck`` mapping. Returns None if it is absent, so that the image's check applies."""
     if not view:
         return None
     disabled = view.boolean("disable")
@@ -29,7 +29,11 @@ def read_healthcheck(view: MappingView) -> HealthConfig | None:
 
 
 def read_port_check(service: MappingView, spec: ServiceSpec) -> None:
-    """Applies ``x-orch.healthcheck``. If the file declares no port, the managers find one."""
+    """Parses ``x-orch.healthcheck``, an HTTP or TCP health check, into the service's spec.
+
+    An HTTP check without a port uses the only TCP port in ``expose``, or else in ``ports``. If the file declares no
+    port at all, the port stays 0 and the managers find one.
+    """
     extension = service.view("x-orch")
     health = spec.task.container.healthcheck
     view = extension.view("healthcheck")

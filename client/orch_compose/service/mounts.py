@@ -31,7 +31,10 @@ from orch_support.units import parse_size_bytes
 
 
 def read_mounts(service: MappingView, project: Project) -> list[Mount]:
-    """Returns the service's mounts, and warns about duplicate targets."""
+    """Parses a service's ``volumes`` and ``tmpfs`` into mounts. Of mounts with the same target, only one is kept.
+
+    A duplicate target causes a warning.
+    """
     mounts: list[Mount] = []
     seen: dict[str, str] = {}
     for node, path in service.items("volumes"):
@@ -60,7 +63,8 @@ def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict
         )
         return
     if target in seen:
-        # Compose keeps the last entry in `volumes`. Swarm ignores `tmpfs`, so a tmpfs must never hide a volume.
+        # Of several `volumes` entries for one target, the last wins, as in Compose. But Swarm ignores `tmpfs`, so a
+        # tmpfs must never replace an earlier mount and hide a volume.
         keep_first = mount.type == MOUNT_TYPE_TMPFS
         why = f"{path if keep_first else seen[target]} is ignored"
         project.report.warn(node.mark, path, f"the target {target} is used twice", why, "remove one")
@@ -123,7 +127,8 @@ def _named_volume(
     labels = item.labels if item.external else project.labels(item.labels)
     options = VolumeOptions(no_copy=no_copy, labels=labels, driver=project.volume_drivers.get(source))
     for label in POLICY_LABELS:
-        options.labels.pop(label, None)  # a new value must not replace the tasks
+        # Policy labels stay out of the mount, so that changing a volume's policy does not replace the tasks.
+        options.labels.pop(label, None)
     return Mount(type=MOUNT_TYPE_VOLUME, source=item.name, target=target, read_only=read_only, volume=options)
 
 
@@ -236,7 +241,7 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
 
 
 def read_secret_references(service: MappingView, project: Project) -> list[SecretReference]:
-    """Returns the secrets that the service mounts."""
+    """Parses a service's ``secrets`` into references that give each secret's full name, path, owner and mode."""
     return [
         SecretReference(secret_name=item.name, file=file)
         for item, file in _references(service, "secrets", project.secrets, SECRETS_DIRECTORY, project)
@@ -244,7 +249,7 @@ def read_secret_references(service: MappingView, project: Project) -> list[Secre
 
 
 def read_config_references(service: MappingView, project: Project) -> list[ConfigReference]:
-    """Returns the configs that the service mounts."""
+    """Parses a service's ``configs`` into references that give each config's full name, path, owner and mode."""
     return [
         ConfigReference(config_name=item.name, file=file)
         for item, file in _references(service, "configs", project.configs, "/", project)

@@ -7,13 +7,17 @@ from typing import Final
 from orch_compose.syntax.view import MappingView
 from orch_proto.specs_pb2 import ContainerSpec
 
-#: Values that select a private namespace, which is the default.
+#: For each attribute, the values that select a private namespace, which is the default.
 _PRIVATE: Final = {"pid": (), "ipc": ("private", "shareable"), "uts": (), "cgroup": ("private",)}
 _USERNS_MODES: Final = {"host": False, "private": True, "auto": True}
 
 
 def read_user_namespace(service: MappingView, spec: ContainerSpec) -> str:
-    """Returns "private", "host", or an empty string for the node's default. `spec` already has ``x-orch.userns``."""
+    """Returns a service's user namespace mode: "private", "host", or "" for the node's default.
+
+    The mode can be set by ``userns``, ``userns_mode`` or ``x-orch.userns``, and a conflict between them is reported as
+    an error. ``x-orch.userns`` must already have been read into `spec`.
+    """
     mode = service.text("userns_mode") or ""
     if mode and mode not in _USERNS_MODES:
         service.warn("userns_mode", f"{mode!r} is ignored", f"known: {', '.join(_USERNS_MODES)}")
@@ -30,7 +34,7 @@ def read_user_namespace(service: MappingView, spec: ContainerSpec) -> str:
 
 
 def read_namespaces(service: MappingView, spec: ContainerSpec) -> None:
-    """Records in ``spec`` which namespaces the task shares with the host."""
+    """Parses a service's ``pid``, ``ipc``, ``uts`` and ``cgroup``, and records in `spec` which are set to ``host``."""
     for key, private in _PRIVATE.items():
         text = service.text(key)
         if text is None or text in private:

@@ -15,9 +15,10 @@ from orch_support.text import did_you_mean
 
 
 def predefined_network(service: MappingView, project: Project) -> str:
-    """Returns ``host``, ``none`` or ``service:FULL_NAME`` if the service has no network of its own, otherwise "".
+    """Returns a service's special network mode, or "" if the service attaches to ordinary networks.
 
-    The first two can be selected by ``network_mode`` or, as in Swarm, by an external network of that name.
+    The mode is ``host``, ``none``, or ``service:FULL_NAME`` for a sidecar. ``host`` and ``none`` can be selected by
+    ``network_mode`` or, as in Swarm, by an external network of that name.
     """
     mode = service.text("network_mode")
     if mode and mode.startswith(SERVICE_PREFIX):
@@ -32,7 +33,10 @@ def predefined_network(service: MappingView, project: Project) -> str:
 
 
 def _check_exclusive_network(service: MappingView, predefined: str) -> None:
-    """Rejects other networks, and warns about published ports, when ``host`` or ``none`` is used."""
+    """Validates a service on the ``host`` or ``none`` network.
+
+    Joining other networks as well is an error, and publishing ports causes a warning.
+    """
     if len(list(service.named("networks"))) > 1:
         service.error("networks", f"the network {predefined} cannot be combined with others", "", "remove the others")
     if service.has("ports"):
@@ -41,7 +45,11 @@ def _check_exclusive_network(service: MappingView, predefined: str) -> None:
 
 
 def _fallback_network(service: MappingView, project: Project) -> str:
-    """Returns the key of the network that a service without ``networks`` joins, and warns if its mode is ignored."""
+    """Returns the key of the network that a service joins if it has no ``networks``.
+
+    This is the file's network that ``network_mode`` names, or else ``default``. A ``network_mode`` that orch ignores or
+    does not support is reported.
+    """
     mode = service.text("network_mode")
     if mode is None:
         return DEFAULT_NETWORK
@@ -63,9 +71,14 @@ def _fallback_network(service: MappingView, project: Project) -> str:
 def read_attachments(
     service: MappingView, key: str, project: Project, aliases: list[str]
 ) -> list[NetworkAttachmentConfig]:
-    """Returns the service's network attachments, each with ``aliases``. Falls back to the default network."""
+    """Parses a service's ``networks`` into attachments, sorted by descending priority and then by name.
+
+    Each attachment has the service's `key` and `aliases` as DNS aliases. A service without ``networks`` joins the
+    network that its ``network_mode`` names, or the default network. With ``host`` or ``none``, the list is empty.
+    """
     predefined = predefined_network(service, project)
-    if predefined.startswith(SERVICE_PREFIX):  # `join_pods` reports the networks of a sidecar
+    # A sidecar must not have networks. They are returned so that `join_pods` can report the error.
+    if predefined.startswith(SERVICE_PREFIX):
         return [NetworkAttachmentConfig(target=name) for name, _ in service.named("networks")]
     fallback = _fallback_network(service, project)
     if predefined:

@@ -1,4 +1,4 @@
-"""Joins the services with ``network_mode: service:NAME`` to their targets."""
+"""Assembles pods by joining each sidecar to the service that its ``network_mode: service:NAME`` refers to."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) -> None:
-    """Checks each sidecar, gives it the mode of its main service, and makes its name an alias of that service."""
+    """Validates the sidecars of a stack, and adjusts the service specs in place so that they form pods.
+
+    Each sidecar gets the mode and replica count of the pod's main service, and its key becomes a network alias of the
+    main service. Its ``depends_on`` entries for the services whose network it joins are dropped.
+    """
     specs = {spec.annotations.name: spec for spec in services}
     views = {f"{stack}_{key}": view for key, view in root.named("services")}
     sidecars = [spec for spec in specs.values() if sidecar_target(spec.task)]
@@ -27,7 +31,7 @@ def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) ->
     for spec in sidecars:
         view = views[spec.annotations.name]
         targets = target_chain(spec, specs)
-        main = specs.get(targets[-1], spec)  # a missing one is reported below
+        main = specs.get(targets[-1], spec)  # A missing main service is reported below.
         joined[targets[-1]] += 1
         if joined[targets[-1]] == defaults.POD_SERVICES:
             view.error("network_mode", TOO_LARGE)
@@ -35,7 +39,8 @@ def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) ->
             inner, _, last = key.rpartition(".")
             _within(view, inner).error(last, problem)
         _follow_mode(view, spec, main)
-        # Each task waits for its own target, so an update does not have to wait for all of them.
+        # Each sidecar task already waits for its target's task in the same pod. Keeping the dependency would make an
+        # update wait for all of the target's tasks.
         for dependency in [item for item in spec.depends_on if item.service in targets]:
             spec.depends_on.remove(dependency)
         alias = spec.annotations.name.removeprefix(f"{stack}_")
@@ -48,7 +53,10 @@ def join_pods(root: MappingView, stack: str, services: Iterable[ServiceSpec]) ->
 
 
 def _follow_mode(view: MappingView, spec: ServiceSpec, main: ServiceSpec) -> None:
-    """Gives a sidecar the main service's mode and count, unless the file has its own for it."""
+    """Copies the main service's mode and replica count to a sidecar, unless the file sets the sidecar's own.
+
+    An explicit count that differs from that of a replicated main service is reported as an error.
+    """
     deploy = view.view("deploy")
     count_view, count_key = (deploy, "replicas") if deploy.has("replicas") else (view, "scale")
     if count_view.has(count_key):

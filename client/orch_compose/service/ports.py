@@ -32,7 +32,10 @@ _MODE: Final = {"ingress": PUBLISH_MODE_INGRESS, "host": PUBLISH_MODE_HOST}
 
 
 def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -> EndpointSpec:
-    """Returns the service's published ports and endpoint mode."""
+    """Parses a service's ``ports`` and ``deploy.endpoint_mode``.
+
+    A service on the ``host`` or ``none`` network gets no published ports.
+    """
     mode = deploy.choice("endpoint_mode", ("vip", "dnsrr", "VIP", "DNSRR"))
     spec = EndpointSpec(mode=ENDPOINT_MODE_DNSRR if mode in ("dnsrr", "DNSRR") else ENDPOINT_MODE_VIP)
     if predefined_network(service, project) in (HOST, NONE):

@@ -9,18 +9,21 @@ from orch_compose.syntax.view import MappingView
 
 
 class Relations(NamedTuple):
-    """The relations between services, which are identified by their keys in the file."""
+    """What the ``links`` and ``depends_on`` of all services imply for each service.
 
-    #: The aliases that other services' ``links`` give a service.
+    Services are identified by their keys in the stack file.
+    """
+
+    #: The network aliases that each service gets from other services' ``links``, such as ``db:database``.
     aliases: dict[str, list[str]]
-    #: Services whose completion another service waits for.
+    #: The services that another service depends on with the condition ``service_completed_successfully``.
     awaited: set[str]
-    #: Pairs of a service and an entry of its ``depends_on`` that cannot be honoured.
+    #: The (service, dependency) pairs to drop from ``depends_on``, because the dependency is missing or forms a cycle.
     ignored_dependencies: set[tuple[str, str]]
 
 
 def read_relations(root: MappingView) -> Relations:
-    """Reads ``links`` and ``depends_on`` of all services."""
+    """Collects the ``links`` and ``depends_on`` of all services, and reports missing or cyclic dependencies."""
     relations = Relations(aliases={}, awaited=set(), ignored_dependencies=set())
     services = dict(root.named("services"))
     for service in services.values():
@@ -36,12 +39,16 @@ def read_relations(root: MappingView) -> Relations:
 
 
 def _check_dependencies(services: dict[str, MappingView], relations: Relations) -> None:
-    """Finds missing services and cycles by an iterative depth-first search."""
+    """Reports ``depends_on`` entries that name a missing service or form a cycle, using a depth-first search.
+
+    These entries are added to ``relations.ignored_dependencies``. A missing service with ``required: false`` is added
+    without being reported.
+    """
 
     def reject(key: str, name: str, entry: MappingView, what: str, hint: str) -> None:
         relations.ignored_dependencies.add((key, name))
-        # Swarm ignores the list form and rejects the mapping form, so files that work on Swarm can only have mistakes
-        # in the list form.
+        # Swarm ignores the list form of depends_on and rejects the mapping form. A file that works on Swarm can thus
+        # have mistakes in the list form, so those are only warnings.
         if isinstance(services[key].get("depends_on"), ListNode):
             entry.warn("", what, "this dependency is ignored, as in Swarm", hint)
         else:

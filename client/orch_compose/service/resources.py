@@ -28,7 +28,10 @@ BY_DEVICE: Final = {
 
 
 def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequirements | None:
-    """Returns the limits and reservations from ``deploy.resources`` and the legacy service attributes."""
+    """Parses a service's limits and reservations, from ``deploy.resources`` and legacy keys such as ``mem_limit``.
+
+    Returns None if the service sets none.
+    """
     resources = deploy.view("resources")
     limits = resources.view("limits")
     reserved = resources.view("reservations")
@@ -84,7 +87,10 @@ def _reconcile_limit(service: MappingView, key: str, old: int | None, new: int |
 
 
 def _cpu_time(service: MappingView, key: str) -> int:
-    """Parses a number of microseconds or a duration, and returns microseconds."""
+    """Returns ``cpu_quota`` or ``cpu_period`` in microseconds, or 0 if it is not set.
+
+    The file may give either a number of microseconds or a duration.
+    """
     node = service.scalar(key)
     if node is None:
         return 0
@@ -149,7 +155,7 @@ def read_block_io(service: MappingView, limits: Limits) -> None:
 
 
 def read_generic_resources(reservations: MappingView) -> list[GenericResource]:
-    """Returns the generic resources that each task reserves; problems go to the view's report."""
+    """Parses the ``generic_resources`` that each task of a service reserves, and reports invalid ones."""
     result = []
     for node, path in reservations.items("generic_resources"):
         spec = MappingView(node, path, reservations.report).view("discrete_resource_spec")

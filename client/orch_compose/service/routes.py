@@ -1,4 +1,4 @@
-"""Parses ``x-orch.routes``."""
+"""Parses ``x-orch.routes``, the host names and paths whose HTTPS requests go to a service."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from orch_support.text import did_you_mean
 
 
 def read_routes(service: MappingView, ports: Sequence[PortConfig], project: Project) -> list[Route]:
-    """Returns a service's routes. If the file declares no port, the managers take it from the image."""
+    """Parses a service's ``x-orch.routes``, and reports invalid or duplicate routes.
+
+    A route without a port gets the only TCP port in ``expose``, or else in `ports`. If the file declares no port at
+    all, the port stays 0 and the managers take it from the image.
+    """
     exposed = tcp_ports(service.strings("expose"))
     declared = exposed or tcp_targets(ports)
     routes = []
@@ -64,7 +68,8 @@ def _read_route(view: MappingView, project: Project) -> Route | None:
             option.store(route, option.syntax.read(view, name))
     if route.access_rules.basic_auth:
         _check_passwords(view, project)
-    if len(view.report.problems) == errors:  # otherwise, its lists may lack items
+    # After an error, the route's lists may lack items, so their indexes would not match the file.
+    if len(view.report.problems) == errors:
         _check_limits(view, route)
     return route if len(view.report.problems) == errors else None
 
@@ -82,7 +87,7 @@ def _check_limits(view: MappingView, route: Route) -> None:
 
 
 def _is_empty(view: MappingView, key: str) -> bool:
-    """Returns whether a key is there with null, an empty list, or what an unset variable leaves."""
+    """Returns whether `key` is present but has no value: null, an empty list, or "" as left by an unset variable."""
     return key in view.node.entries and not (view.has(key) and list(view.items(key)))
 
 
@@ -90,7 +95,8 @@ def _secret_name(view: MappingView, option: str, project: Project) -> str | None
     key = view.text(option)
     if key in project.secrets:
         return project.secrets[key].name
-    if key is not None and (":" in key or "/" in key):  # it may be a password, so the message does not repeat it
+    # The value looks like a password or a path, so the message does not repeat it.
+    if key is not None and (":" in key or "/" in key):
         hint = f"write `{option}: NAME`, and `NAME: {{file: PATH}}` in the top-level `secrets:`"
         view.error(option, f"expected the name of {ROUTE_OPTIONS[option].help}", "", hint)
     elif key is not None:
@@ -100,7 +106,10 @@ def _secret_name(view: MappingView, option: str, project: Project) -> str | None
 
 
 def _check_passwords(view: MappingView, project: Project) -> None:
-    """Checks a secret whose content is at hand. The managers check the others."""
+    """Reports an error if the secret that a route's ``basic_auth`` names is not a valid password file.
+
+    A secret whose content the client does not have, such as an external one, is skipped. The managers check those.
+    """
     key = view.text("basic_auth") or ""
     data = project.secret_data.get(key, KEPT_DATA)
     if data == KEPT_DATA:
@@ -112,7 +121,11 @@ def _check_passwords(view: MappingView, project: Project) -> None:
 
 
 def complete_label_routes(service: MappingView, routes: Sequence[Route], project: Project) -> None:
-    """Checks the routes from a label, and gives them the only port in ``expose``, which the managers do not see."""
+    """Validates routes that a service defines with a label instead of ``x-orch.routes``, and fills in missing ports.
+
+    If ``expose`` lists exactly one TCP port, routes without a port get that port. The client must do this because
+    ``expose`` is not sent to the managers.
+    """
     label = service.view("deploy").pair("labels", SETTINGS["routes"].label)
     if label is None or service.view("x-orch").has("routes"):
         return

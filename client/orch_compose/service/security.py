@@ -12,12 +12,12 @@ from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSC
 from orch_proto.types_pb2 import Privileges
 from orch_support.text import did_you_mean
 
-#: Matches the node's limit in orch_runtime.config.seccomp_profile.
+#: The maximum size of a seccomp profile. It matches the node's limit in orch_runtime.config.seccomp_profile.
 MAX_PROFILE_BYTES: Final = 128 << 10
 
 
 def read_capabilities(service: MappingView, key: str) -> list[str]:
-    """Returns the capabilities at ``key``, in upper case and without the ``CAP_`` prefix."""
+    """Parses ``cap_add`` or ``cap_drop`` into Linux capability names, in upper case and without the ``CAP_`` prefix."""
     result = []
     for word in service.unique_strings(key):
         name = capability_name(word)
@@ -30,7 +30,10 @@ def read_capabilities(service: MappingView, key: str) -> list[str]:
 
 
 def read_sysctls(service: MappingView) -> dict[str, str]:
-    """Returns the sysctls of a service. Only namespaced ones are allowed."""
+    """Parses a service's ``sysctls``.
+
+    A sysctl that is not namespaced is an error, as it would affect the whole node.
+    """
     result = {}
     for name, value in service.pairs("sysctls").items():
         if not NAMESPACED_SYSCTL.fullmatch(name) or value is None:
@@ -81,7 +84,10 @@ def read_privileges(service: MappingView, project: Project) -> Privileges | None
 
 
 def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
-    """Returns the profile as compact JSON. The node validates its rules."""
+    """Reads the seccomp profile file `name`, and returns it as compact JSON, or "" after reporting a problem.
+
+    The profile's rules are validated later, by the node.
+    """
     full = project.path(name) if name else ""
     try:
         data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""

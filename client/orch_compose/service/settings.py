@@ -1,4 +1,7 @@
-"""Reads ``x-orch``, and the labels that are equivalent to it, by the table in `orch_model.x_orch_settings`."""
+"""Parses a service's ``x-orch`` settings, and the service labels that are equivalent to them.
+
+The settings are defined by the table in `orch_model.x_orch_settings`.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,11 @@ from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 
 
 def read_settings(service: MappingView, spec: ServiceSpec) -> None:
-    """Adds the settings to a spec that has Compose's own attributes. Keys with their own parser are read elsewhere.
+    """Applies a service's ``x-orch`` settings to `spec`, which must already have the standard Compose attributes.
 
-    A label applies if its key is missing, so that one file means the same to orch and to Docker's client.
+    If a setting's key is missing, its equivalent label in ``deploy.labels`` applies instead, so that a file means the
+    same whether orch or Docker's client deploys it. Keys that have their own parser, such as ``routes``, are read
+    elsewhere.
     """
     extension = service.view("x-orch")
     labels = spec.annotations.labels
@@ -26,7 +31,7 @@ def read_settings(service: MappingView, spec: ServiceSpec) -> None:
     except ValueError as error:
         service.view("deploy").error("labels", str(error))
     for name, setting in SETTINGS.items():
-        # `read_mode` has reported a key that belongs to another mode.
+        # Skip a setting that needs a different service mode, because `read_mode` has already reported it.
         if isinstance(setting.syntax, Syntax) and not setting.missing_mode(spec):
             setting.store(spec, setting.syntax.read(extension, name))
         label = setting.label_in(labels)

@@ -53,7 +53,10 @@ _LEGACY_KEYS: Final = {
 def read_service(
     key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
 ) -> tuple[ServiceSpec, Build | None]:
-    """Returns the spec and build of a service. The result is invalid if any error was reported."""
+    """Converts the service `key` of a stack file into (its spec, its image build or None).
+
+    Errors are added to the report, and the result must not be used if there are any.
+    """
     earlier_problems = len(view.report.problems)
     _check_key(key, view, project)
     deploy = view.view("deploy")
@@ -93,7 +96,7 @@ def read_service(
 
 
 def _report(view: MappingView, violation: Violation) -> None:
-    """Reports a value that the managers would refuse, at the innermost key that the file has."""
+    """Reports a value that exceeds the managers' request limits, at the closest matching key in the stack file."""
     key = violation.key
     if key.startswith("x-orch.routes") and not view.view("x-orch").has("routes"):
         why = f"{key.removeprefix('x-orch.')} {violation.reason}"
@@ -168,7 +171,11 @@ def _dependencies(
 
 
 def _default_restart_policy(key: str, relations: Relations) -> RestartPolicy | None:
-    """Returns an on-failure policy if other services wait for this one to complete."""
+    """Returns the restart policy for a service that sets none, or None to use orch's default.
+
+    The policy is on-failure if another service waits for this service to complete, so that it is not restarted after it
+    succeeds.
+    """
     return RestartPolicy(condition=RESTART_CONDITION_ON_FAILURE) if key in relations.awaited else None
 
 

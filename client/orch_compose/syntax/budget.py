@@ -1,4 +1,7 @@
-"""Limits the cost of loading. Aliases, port ranges, ``extends`` and ``include`` can all amplify a small input."""
+"""Limits the size that a stack's files can expand to while they are loaded.
+
+YAML aliases, port ranges, ``extends`` and ``include`` can all turn a small input into a huge one.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +15,30 @@ _CHARACTERS_PER_VALUE: Final = 32
 
 
 def text_size(text: str) -> int:
-    """Returns the cost of a scalar in values. A long string counts as several."""
+    """Returns how many values a scalar counts as towards the stack's size limit: 1, plus 1 per 32 characters."""
     return 1 + len(text) // _CHARACTERS_PER_VALUE
 
 
 def node_size(node: Node) -> int:
-    """Returns the number of values in a tree."""
+    """Returns how many values a YAML tree counts as towards the stack's size limit. A long string counts as several."""
     if isinstance(node, ScalarNode):
         return text_size(node.text)
     return 1 + sum(map(node_size, node.items if isinstance(node, ListNode) else node.entries.values()))
 
 
 class Budget:
-    """Counts the values that one stack expands to."""
+    """A counter of the values that a stack's files expand to, which aborts loading once they exceed the limit."""
 
     def __init__(self) -> None:
         self.spent = 0
 
     def spend(self, values: int, mark: Mark, cause: str) -> None:
-        """Counts values that ``cause`` adds at ``mark``.
+        """Adds `values` to the count of the stack's expanded size, and raises an error if it exceeds the limit.
+
+        The error points to `mark`, and blames `cause`, a plural noun such as "aliases".
 
         Raises:
-            ComposeError: The stack is over the limit.
+            ComposeError: The stack has more than ``defaults.STACK_VALUES`` values.
         """
         self.spent += values
         if self.spent > defaults.STACK_VALUES:

@@ -15,13 +15,13 @@ from orch_compose.syntax.report import Report
 
 MAX_BYTES: Final = 1024 * 1024
 _ASSIGNMENT = re.compile(r"[ \t]*(?:export[ \t]+)?([\w.\[\]-]+)[ \t]*(?:([=:])[ \t]*)?")
-#: Only after a space, so that a password or a colour can start with ``#``.
+#: The start of an inline comment. It needs a space before it, so that a password or a colour can start with ``#``.
 _COMMENT = re.compile(r"[ \t]#")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "\\": "\\", '"': '"', "$": "$$"}
 
 
 class EnvFileError(Exception):
-    """An invalid line in an env file. Line numbers start at 1."""
+    """Raised for an invalid line in an env file. ``line`` is its number, starting at 1."""
 
     def __init__(self, line: int, what: str, hint: str = "") -> None:
         super().__init__(what)
@@ -33,15 +33,16 @@ class EnvFileError(Exception):
 def parse_env_file(
     text: str, outside: Mapping[str, str], earlier: Mapping[str, str] | None = None
 ) -> dict[str, str | None]:
-    """Parses Compose's dialect.
+    """Parses an env file in Compose's dialect, which supports quotes, comments and variable interpolation.
 
     Args:
         text: The file's contents.
         outside: Variables for interpolation, which take precedence over the file's own.
-        earlier: Variables from earlier files, which this file may override.
+        earlier: Variables for interpolation from earlier files, which this file may override.
 
     Returns:
-        The values by name. A bare name maps to None, and takes its value from the client's environment.
+        The values by name. A name without ``=`` maps to None, meaning that the value should come from the client's
+        environment.
 
     Raises:
         EnvFileError: A line is not a valid assignment.
@@ -83,7 +84,9 @@ def parse_env_file(
 def parse_either_dialect(
     text: str, outside: Mapping[str, str], file: str, report: Report, earlier: Mapping[str, str]
 ) -> dict[str, str | None]:
-    """Reads Compose's dialect, and falls back to that of ``docker stack deploy`` with a warning.
+    """Parses an env file in Compose's dialect or, if that fails, in the raw dialect of ``docker stack deploy``.
+
+    The fallback causes a warning that names `file`. See `parse_env_file` for the other arguments and the result.
 
     Raises:
         EnvFileError: The file is valid in neither dialect, or a required variable is not set.
@@ -108,7 +111,10 @@ def _line_end(text: str, position: int) -> int:
 
 
 def _read_value(text: str, position: int, line_number: int) -> tuple[str, int]:
-    """Returns the value at ``position`` and the offset of the next line."""
+    """Reads the quoted or unquoted value that starts at `position` in an env file.
+
+    Returns the value, without quotes or a trailing comment, and the offset of the line after it.
+    """
     quote = text[position : position + 1]
     if quote in ("'", '"'):
         characters: list[str] = []
@@ -132,12 +138,19 @@ def _read_value(text: str, position: int, line_number: int) -> tuple[str, int]:
             )
         return "".join(characters), end + 1
     end = _line_end(text, position)
-    comment = _COMMENT.search(text, position - 1, end)  # the space may be the one after the equals sign
+    # Start one character early, because the space before # may be the one after the equals sign.
+    comment = _COMMENT.search(text, position - 1, end)
     return text[position : comment.start() if comment else end].strip(), end + 1
 
 
 def parse_raw_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | None]:
-    """Parses Docker's raw dialect: everything after ``=`` is the value. Empty values fall back to ``outside``."""
+    """Parses an env file in Docker's raw dialect, in which everything after ``=`` is the value, including quotes.
+
+    An empty value is replaced by the variable of that name in `outside`, and a name without ``=`` maps to None.
+
+    Raises:
+        EnvFileError: A line has no name, or a name with spaces.
+    """
     result: dict[str, str | None] = {}
     for number, line in enumerate(text.removeprefix("\ufeff").splitlines(), start=1):
         stripped = line.lstrip()

@@ -12,9 +12,10 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 def decode(data: bytes) -> str:
-    """Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
+    """Decodes a file as UTF-8, or as UTF-16 if it has that byte order mark, as files from Windows PowerShell do.
 
-    Invalid UTF-8 is escaped as in ``os.environ``. Pass text through `valid_text` before it enters a specification.
+    Invalid UTF-8 bytes become surrogate escapes, as in ``os.environ``. Protobuf rejects those, so pass text through
+    `valid_text` before storing it in a spec.
     """
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
@@ -22,12 +23,15 @@ def decode(data: bytes) -> str:
 
 
 def replace_invalid(text: str) -> str:
-    """Replaces each undecodable byte with U+FFFD."""
+    """Returns text with U+FFFD in place of each surrogate escape, which is what `decode` leaves for an invalid byte."""
     return _SURROGATE.sub("\ufffd", text)
 
 
 def valid_text(text: str, mark: Mark, path: str, report: Report) -> str:
-    """Like `replace_invalid`, with a warning. ``mark`` is where the text starts."""
+    """Returns text with each undecodable byte replaced by U+FFFD, and adds a warning to `report` if there were any.
+
+    `mark` is the location where the text starts, and `path` is its attribute path.
+    """
     match = _SURROGATE.search(text)
     if match is None:
         return text

@@ -23,7 +23,7 @@ _OPERATORS: Final = (":-", ":?", ":+", "-", "?", "+")
 
 
 class InterpolationError(Exception):
-    """An expression cannot be interpolated."""
+    """Raised when a variable expression such as ``${NAME:-default}`` is malformed or cannot be interpolated."""
 
     def __init__(self, what: str, why: str = "", hint: str = "") -> None:
         super().__init__(what)
@@ -33,12 +33,16 @@ class InterpolationError(Exception):
 
 
 class RequiredVariableError(InterpolationError):
-    """The variable of ``${NAME:?message}`` has no value."""
+    """Raised when the required variable in ``${NAME:?message}`` or ``${NAME?message}`` has no value."""
 
 
 @dataclass(slots=True)
 class Variables:
-    """Variable values, and the names found to be unset. ``enforce`` makes a missing required variable an error."""
+    """The variables available for an interpolation, with a record of the names that it looked up.
+
+    ``unset`` collects the names that were used without a default and had no value. If ``enforce`` is false, a missing
+    required variable (``${NAME:?message}``) is not an error.
+    """
 
     values: Mapping[str, str]
     unset: list[str] = field(default_factory=list)
@@ -61,7 +65,10 @@ def substitute(text: str, variables: Variables) -> str:
 
 
 def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: bool) -> tuple[str, int]:
-    """Expands text up to its end or the ``}`` that closes a nested part. Returns the result and the end offset."""
+    """Interpolates the variables in `text` from the offset `start`, and returns (result, offset where it stopped).
+
+    It stops at the end of the text or, if `nested`, at the ``}`` that closes the enclosing expression.
+    """
     if depth > MAX_NESTING:
         raise InterpolationError("variables are nested too deeply", f"more than {MAX_NESTING} levels")
     parts: list[str] = []
@@ -70,7 +77,7 @@ def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: 
     while position < len(text):
         character = text[position]
         if nested and character == "}":
-            # A default may hold balanced braces: JSON, or a placeholder such as {{.Node.ID}}.
+            # A default value may contain balanced braces, such as JSON or the placeholder {{.Node.ID}}.
             if not open_braces or text.find("}", position + 1) < 0:
                 return "".join(parts), position
             open_braces -= 1
@@ -114,7 +121,7 @@ def _value(name: str, variables: Variables) -> str:
 
 
 def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[str, int]:
-    """Parses the expression after ``${``. Returns its value and the offset after the closing brace."""
+    """Evaluates a ``${...}`` expression whose name begins at `start`. Returns (value, offset after the ``}``)."""
     match = _NAME.match(text, start)
     shown = text[start - 2 : start + 30]
     if match is None:
@@ -131,7 +138,8 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
     if operator is None:
         why = "known forms: ${V}, ${V:-default}, ${V-default}, ${V:?message}, ${V?message}, ${V:+other}, ${V+other}"
         raise InterpolationError(f"{shown!r} is not a valid expression", why, "write $$ for a dollar sign")
-    # The unused branch must not warn about its variables, nor fail on them.
+    # The text after the operator is parsed even if it is not used, but then it must not warn about or fail on its
+    # variables. `scratch` absorbs those lookups.
     scratch = Variables(variables.values, enforce=False)
     variables.used.add(name)
     value = variables.values.get(name)
@@ -153,7 +161,11 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
 
 
 def interpolate(node: Node, values: Mapping[str, str], path: str, report: Report, warned: set[str]) -> Node:
-    """Interpolates a tree. Each unset variable is reported once and added to ``warned``."""
+    """Returns a copy of a YAML tree with the variables in all values replaced from `values`.
+
+    Invalid expressions are added to `report` as errors. An unset variable causes one warning, and is then added to
+    `warned` so that the warning is not repeated. `path` is the attribute path of `node`.
+    """
     if isinstance(node, ScalarNode):
         return _interpolate_scalar(node, values, path, report, warned)
     if isinstance(node, ListNode):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class Mark(NamedTuple):
-    """A source location. Line numbers start at 1."""
+    """A location in a stack file or env file, for messages. Line numbers start at 1."""
 
     file: str
     line: int
@@ -20,22 +20,23 @@ class Mark(NamedTuple):
 
 @dataclass(slots=True)
 class ScalarNode:
-    """A scalar.
+    """A scalar in a parsed YAML file: a string, number, Boolean or null.
 
-    ``value`` follows YAML 1.2. ``text`` is the original spelling, so that ``1.10`` can be read as a string.
+    ``value`` is typed by the rules of YAML 1.2. ``text`` is the original spelling, so that ``1.10`` can be read as a
+    string. ``tag`` is ``!reset``, ``!override`` or "".
     """
 
     value: str | int | float | bool | None
     text: str
     mark: Mark
     tag: str = ""
-    #: The variables of the included project that the value comes from; None in the main project.
+    #: The variables of the included project that the value comes from, or None for a value of the main project.
     scope: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
 
 
 @dataclass(slots=True)
 class ListNode:
-    """A sequence."""
+    """A list in a parsed YAML file, with its source location and its merge tag, such as ``!override``."""
 
     items: list[Node]
     mark: Mark
@@ -44,13 +45,13 @@ class ListNode:
 
 @dataclass(slots=True)
 class MapNode:
-    """A mapping. ``key_marks`` holds the location of each key."""
+    """A mapping in a parsed YAML file. ``mark`` is its source location, and ``key_marks`` has that of each key."""
 
     entries: dict[str, Node]
     mark: Mark
     key_marks: dict[str, Mark] = field(default_factory=dict)
     tag: str = ""
-    #: The old names of renamed keys, by their new names, if the file has the old ones.
+    #: Maps the new name of a renamed key to its old name, if the file used the old name. Messages show the old name.
     written_as: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def mark_of(self, key: str) -> Mark:
@@ -67,7 +68,7 @@ def is_null(node: Node | None) -> bool:
 
 
 def describe(node: Node) -> str:
-    """Describes a node for an error message: ``a list``, ``a mapping``, ``the number 3``."""
+    """Returns a phrase that describes a YAML value in an error message, such as ``a list`` or ``the number 3``."""
     if isinstance(node, ListNode):
         return "a list"
     if isinstance(node, MapNode):
@@ -94,7 +95,10 @@ def iter_scalars(node: Node) -> Iterator[ScalarNode]:
 
 
 def to_plain(node: Node) -> object:
-    """Converts a tree to Python values. Numbers such as ``1.10`` and ``0440`` keep their spelling as strings."""
+    """Converts a YAML tree to plain Python dicts, lists and scalars.
+
+    A number whose spelling would be lost, such as ``1.10`` or ``0440``, is returned as a string.
+    """
     if isinstance(node, ScalarNode):
         number = isinstance(node.value, int | float) and not isinstance(node.value, bool)
         return node.text if number and str(node.value) != node.text else node.value

@@ -9,22 +9,25 @@ from typing import Final, NamedTuple
 
 from orch_compose.syntax.nodes import Mark, Node, ScalarNode
 
-MAX_PROBLEMS: Final = 100  # more would only be noise
+MAX_PROBLEMS: Final = 100  # the most errors, and the most warnings, that are shown; more would only be noise
 
 
 class Cause(enum.StrEnum):
-    """The problems that lie outside the file. A caller that has no variables or files gives its own advice for them."""
+    """Classifies the problems that come from a stack file's surroundings: an unset variable or an unreadable file.
+
+    A caller that has no variables or files, such as the web UI, uses this to replace the advice with its own.
+    """
 
     UNSET_VARIABLE = "unset variable"
     UNREADABLE_FILE = "unreadable file"
 
 
 class Problem(NamedTuple):
-    """An error or warning with its location, cause and suggested fix."""
+    """An error or warning about a stack file, with its location, reason and suggested fix."""
 
-    #: The ``file`` and ``line``, if they are known.
+    #: The file and line, or None if they are not known.
     mark: Mark | None
-    #: The key, such as ``services.web.ports``.
+    #: The attribute path, such as ``services.web.ports``.
     path: str
     #: What is wrong.
     what: str
@@ -42,7 +45,7 @@ class Problem(NamedTuple):
 
 
 class ComposeError(Exception):
-    """A stack file is invalid. ``problems`` lists every error found."""
+    """Raised when a stack's files are invalid. ``problems`` lists every error found."""
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         self.problems: Final = tuple(problems)
@@ -50,23 +53,23 @@ class ComposeError(Exception):
 
 
 class Origin(NamedTuple):
-    """The variables that a value has come from."""
+    """A record of a value that was produced by interpolation, so that errors about it can name its variables."""
 
     #: The attribute path of the value.
     path: str
     #: The value after interpolation.
     text: str
-    #: What an error about the value says of them.
+    #: The text to add to an error about the value, such as "the value comes from $PORT".
     note: str
 
 
 @dataclass(slots=True)
 class Report:
-    """The errors and warnings found so far. Only errors stop a deploy."""
+    """The errors (``problems``) and warnings found so far while loading a stack. Only errors stop a deploy."""
 
     problems: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
-    #: The values with variables on each line.
+    #: The values that were produced by interpolation, by source line. Errors use them to name the variables involved.
     origins: dict[Mark | None, list[Origin]] = field(default_factory=dict, repr=False)
 
     def error(
@@ -80,9 +83,10 @@ class Report:
         cause: Cause | None = None,
         value: Node | None = None,
     ) -> None:
-        """Adds an error, ignoring duplicates such as those caused by aliases.
+        """Records an error, unless an identical error exists, as happens with YAML aliases.
 
-        It names the variables in `value`, or else in the value at `mark` and `path`.
+        The arguments are the fields of `Problem`. If the faulty value was interpolated, the error also names the
+        variables that it came from. That value is `value` if given, and otherwise the value at `mark` and `path`.
 
         Raises:
             ComposeError: `MAX_PROBLEMS` has been reached.
@@ -97,10 +101,10 @@ class Report:
     def _variables_note(self, mark: Mark | None, path: str, value: Node | None, what: str) -> str:
         if isinstance(value, ScalarNode):
             mark = value.mark
-        # A line may have several values.
+        # A line may have several interpolated values, so the path selects among them.
         on_line = self.origins.get(mark, [])
         found = [each for each in on_line if each.path == path]
-        # Merging and ``extends`` change paths, so the text has to identify the value then.
+        # Merging and ``extends`` can change a value's path, so fall back to identifying the value by its text.
         if isinstance(value, ScalarNode):
             found += [each for each in on_line if each.text == value.text or each.text.endswith(f"={value.text}")]
         else:
@@ -110,7 +114,7 @@ class Report:
     def warn(
         self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None
     ) -> None:
-        """Adds a warning."""
+        """Records a warning, unless an identical warning exists or `MAX_PROBLEMS` warnings have been recorded."""
         warning = Problem(mark, path, what, why, hint, cause)
         if len(self.warnings) > MAX_PROBLEMS or warning in self.warnings:
             return
@@ -119,6 +123,6 @@ class Report:
         self.warnings.append(warning)
 
     def raise_if_problems(self) -> None:
-        """Raises ``ComposeError`` if there are any errors, sorted by location."""
+        """Raises a ``ComposeError`` with all recorded errors, sorted by location. Does nothing if there are none."""
         if self.problems:
             raise ComposeError(sorted(self.problems, key=lambda problem: problem.mark or Mark("", 0)))

@@ -12,13 +12,16 @@ from typing import Final, NamedTuple
 
 from orch_model.services.container_settings import HOST_GATEWAY
 
-MAX_PORTS: Final = 1024  # per range; each port becomes a rule on every node
+MAX_PORTS: Final = 1024  # the most ports in one range, because each port becomes a rule on every node
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?")
 
 
 class Port(NamedTuple):
-    """A port mapping. If ``published`` is 0, the cluster assigns a port."""
+    """A mapping from a published port to a container port, ``target``.
+
+    If ``published`` is 0, the cluster assigns one.
+    """
 
     target: int
     published: int
@@ -43,7 +46,7 @@ def parse_port_range(text: str) -> tuple[int, int]:
 
 
 def parse_ports(text: str) -> list[Port]:
-    """Parses ``[[address:]published:]target[/protocol]`` and expands ranges."""
+    """Parses a ``ports`` entry, ``[[address:]published:]target[/protocol]``, into one mapping per port of its range."""
     rest, slash, protocol = text.partition("/")
     protocol = protocol.lower() if slash else "tcp"
     if protocol not in PROTOCOLS:
@@ -53,7 +56,14 @@ def parse_ports(text: str) -> list[Port]:
 
 
 def pair_ports(target: tuple[int, int], published_text: str, protocol: str, host_ip: str) -> list[Port]:
-    """Pairs target ports with published ports. Ranges must match in size unless there is a single target."""
+    """Returns the port mappings from the published port or range in `published_text` to the range `target`.
+
+    `target` is (first, last). The two ranges must have the same size, unless there is a single target, which every
+    published port then maps to. If `published_text` is "" or "0", the cluster assigns the ports.
+
+    Raises:
+        ValueError: `published_text` is invalid, or the sizes of the ranges differ.
+    """
     target_first, target_last = target
     count = target_last - target_first + 1
     if published_text in ("", "0"):
@@ -67,7 +77,7 @@ def pair_ports(target: tuple[int, int], published_text: str, protocol: str, host
 
 
 def _split_port(text: str) -> tuple[str, str, str]:
-    """Splits the short syntax into target, published port and address."""
+    """Splits ``[[address:]published:]target`` into (target, published, address), with "" for the missing parts."""
     head, colon, target = text.rpartition(":")
     if not colon:
         return text, "", ""
@@ -92,7 +102,7 @@ def parse_ip_address(text: str) -> str:
 
 
 def parse_extra_host(text: str) -> tuple[str, str]:
-    """Parses ``name:address`` or ``name=address``."""
+    """Parses an /etc/hosts entry written as ``name:address`` or ``name=address`` into (name, validated address)."""
     name, address = split_extra_host(text)
     if not name or not address:
         raise ValueError(f"{text!r} is not a valid host entry; expected name:address")
@@ -100,13 +110,16 @@ def parse_extra_host(text: str) -> tuple[str, str]:
 
 
 def split_extra_host(text: str) -> tuple[str, str]:
-    """Splits a host entry into name and address without checking them."""
+    """Splits ``name:address`` or ``name=address`` into (name, address), without validating either."""
     name, _, address = text.partition("=" if "=" in text else ":")
     return name.strip(), address.strip()
 
 
 def parse_host_address(text: str) -> str:
-    """Parses ``host-gateway`` or an IP address. Brackets around IPv6 addresses are optional."""
+    """Validates the address of an ``extra_hosts`` entry, and returns ``host-gateway`` or a canonical IP address.
+
+    Brackets around an IPv6 address are optional.
+    """
     if text == HOST_GATEWAY:
         return text
     return parse_ip_address(_unbracketed(text))

@@ -17,7 +17,12 @@ _INTEGER = re.compile(r"[-+]?[0-9]+")
 
 
 class MappingView:
-    """A mapping and its attribute path. For null or missing keys, getters return None or an empty collection."""
+    """A wrapper around a YAML mapping in a stack file, with typed getters that report invalid values.
+
+    ``path`` is the mapping's attribute path, such as ``services.web``, and appears in messages. A getter returns None
+    or an empty collection if its key is missing or null. If the value is invalid, the getter adds an error to
+    ``report`` and treats the key as missing.
+    """
 
     def __init__(self, node: Node | None, path: str, report: Report) -> None:
         if not isinstance(node, MapNode):
@@ -41,21 +46,27 @@ class MappingView:
         return bool(node.text) if isinstance(node, ScalarNode) else node is not None
 
     def where(self, key: str) -> str:
-        """Returns the attribute path of ``key``, with the name that the file has for it."""
+        """Returns the attribute path of `key` for messages, such as ``services.web.image``.
+
+        A renamed key appears under the name that the file uses. An empty key gives the path of the mapping itself.
+        """
         key = self.node.written_as.get(key, key)
         return f"{self.path}.{key}" if self.path and key else self.path or key
 
     def mark(self, key: str) -> Mark:
-        """Returns the source location of ``key``."""
+        """Returns the file and line of `key`, or those of the mapping if the key is missing."""
         return self.node.mark_of(key)
 
     def error(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
-        """Reports an error at ``key``."""
+        """Adds an error about `key` to the report, with the key's location. An empty key means the mapping itself."""
         node = self.node.entries.get(key)
         self.report.error(self.mark(key), self.where(key), what, why, hint, cause=cause, value=node)
 
     def pair(self, key: str, name: str) -> Node | None:
-        """Returns the entry ``name`` of the `pairs` at ``key``: its value in a mapping, or its item in a list."""
+        """Returns the YAML node of the entry `name` in the labels or variables at `key`, or None if it is missing.
+
+        If they are written as a mapping, this is the entry's value. In a list, it is the whole ``NAME=value`` item.
+        """
         node = self.view(key).get(name)
         for item, _ in self.items(key):
             if isinstance(item, ScalarNode) and item.text.startswith(f"{name}="):
@@ -63,13 +74,13 @@ class MappingView:
         return node
 
     def pair_error(self, key: str, name: str, why: str) -> None:
-        """Reports that the entry ``name`` of the `pairs` at ``key`` is not valid."""
+        """Reports the entry `name` in the labels or variables at `key` as invalid, at that entry's line."""
         node = self.pair(key, name)
         mark = self.mark(key) if node is None else node.mark
         self.report.error(mark, self.where(key), f"{name} is not valid", why, value=node)
 
     def warn(self, key: str, what: str, why: str = "", hint: str = "", *, cause: Cause | None = None) -> None:
-        """Reports a warning about ``key``."""
+        """Adds a warning about `key` to the report, with the key's location. An empty key means the mapping itself."""
         self.report.warn(self.mark(key), self.where(key), what, why, hint, cause=cause)
 
     def view(self, key: str) -> MappingView:
@@ -78,7 +89,10 @@ class MappingView:
         return MappingView(node if node is not None else MapNode({}, self.mark(key)), self.where(key), self.report)
 
     def named(self, key: str) -> Iterator[tuple[str, MappingView]]:
-        """Yields (name, view) pairs from a mapping of mappings or a list of names."""
+        """Yields (name, view of its settings) for each entry at `key`, such as each of the ``services``.
+
+        The entries may also be written as a list of names, in which case the views are empty.
+        """
         node = self.get(key)
         if isinstance(node, ListNode):
             for index, item in enumerate(node.items):
@@ -90,7 +104,7 @@ class MappingView:
                 yield name, MappingView(child, f"{self.where(key)}.{name}", self.report)
 
     def items(self, key: str) -> Iterator[tuple[Node, str]]:
-        """Yields each list item with its path. A scalar counts as a one-item list."""
+        """Yields (node, attribute path) for each item of the list at `key`. A scalar counts as a one-item list."""
         node = self.get(key)
         if isinstance(node, ListNode):
             for index, item in enumerate(node.items):
@@ -101,12 +115,15 @@ class MappingView:
     # ---- single values -------------------------------------------------------------------------------
 
     def scalar(self, key: str) -> ScalarNode | None:
-        """Returns the scalar at ``key``."""
+        """Returns the scalar node at `key`, or None if the value is missing, null, a list or a mapping."""
         node = self.get(key)
         return node if isinstance(node, ScalarNode) else None
 
     def text(self, key: str, *, empty: bool = False) -> str | None:
-        """Returns a string, or a number as written. An empty string counts as missing unless ``empty`` is set."""
+        """Returns the value at `key` as a string, with a number spelled as in the file. A Boolean is an error.
+
+        An empty string counts as missing, and gives None, unless `empty` is true.
+        """
         node = self.scalar(key)
         if node is None:
             return None
@@ -118,7 +135,10 @@ class MappingView:
         return node.text
 
     def parsed(self, key: str, parse: Callable[[str], T]) -> T | None:
-        """Returns the result of `parse`, which raises ValueError for a text that is not valid."""
+        """Converts the string at `key` with `parse`, and returns the result, or None if it is missing or invalid.
+
+        A ValueError from `parse` is reported as an error at the key.
+        """
         text = self.text(key)
         try:
             return None if text is None else parse(text)
@@ -127,7 +147,10 @@ class MappingView:
             return None
 
     def choice(self, key: str, words: tuple[str, ...], what: str = "") -> str | None:
-        """Returns the value, which must be one of ``words``."""
+        """Returns the value at `key` if it is one of `words`. Any other value is reported as an error, and gives None.
+
+        `what` is appended to "is not valid" in the error message.
+        """
         node = self.scalar(key)
         if node is None or not node.text:
             return None
@@ -138,7 +161,7 @@ class MappingView:
         return None
 
     def integer(self, key: str, minimum: int = 0, maximum: int = MAX_INT64) -> int | None:
-        """Returns an integer between ``minimum`` and ``maximum``. Numeric strings are accepted."""
+        """Returns the integer at `key`, which must be from `minimum` to `maximum`. Numeric strings are accepted."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -157,7 +180,7 @@ class MappingView:
         return value
 
     def octal(self, key: str) -> int | None:
-        """Returns a file mode, written as a YAML number or an octal string."""
+        """Returns the file mode at `key`, which may be written as a YAML number or an octal string such as "0440"."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -176,7 +199,7 @@ class MappingView:
         return value
 
     def real(self, key: str, minimum: float, maximum: float) -> float | None:
-        """Returns a number between ``minimum`` and ``maximum``."""
+        """Returns the number at `key` as a float. A value outside `minimum` to `maximum` is reported as an error."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -190,7 +213,7 @@ class MappingView:
         return value
 
     def boolean(self, key: str) -> bool | None:
-        """Returns a boolean. Strings such as ``"yes"`` are accepted because they may come from variables."""
+        """Returns the Boolean at `key`. Strings such as ``"yes"`` are accepted because they may come from variables."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -203,15 +226,15 @@ class MappingView:
         return None
 
     def duration_ms(self, key: str, minimum: int = 0, *, hint: str = "") -> int | None:
-        """Returns a duration in milliseconds."""
+        """Returns the duration at `key`, such as ``1m30s``, in milliseconds. Less than `minimum` ms is an error."""
         return self._quantity(key, "expected a duration", parse_duration_ms, minimum, hint)
 
     def size_bytes(self, key: str, minimum: int = 0) -> int | None:
-        """Returns a size in bytes."""
+        """Returns the size at `key`, such as ``512m``, in bytes. Less than `minimum` bytes is an error."""
         return self._quantity(key, "expected a size", parse_size_bytes, minimum)
 
     def nano_cpus(self, key: str) -> int | None:
-        """Returns a CPU count in billionths of a CPU."""
+        """Returns the number of CPUs at `key`, such as ``0.5``, in billionths of a CPU."""
         if not self.has(key):
             return None
         return self._quantity(key, "expected a number of CPUs", parse_nano_cpus, 0)
@@ -236,7 +259,7 @@ class MappingView:
     # ---- collections ---------------------------------------------------------------------------------
 
     def strings(self, key: str) -> list[str]:
-        """Returns a list of strings, keeping duplicates. A scalar counts as a one-item list."""
+        """Returns the list of strings at `key`, keeping duplicates. A scalar counts as a one-item list."""
         result = []
         for node, path in self.items(key):
             if not isinstance(node, ScalarNode) or isinstance(node.value, bool) or node.value is None:
@@ -246,7 +269,10 @@ class MappingView:
         return result
 
     def each_parsed(self, key: str, parse: Callable[[str], T]) -> list[T]:
-        """Like `parsed`, for each of the `items` as it is written. Empty ones are parsed too."""
+        """Converts the text of each item of the list at `key` with `parse`, and returns the results.
+
+        Empty items are passed to `parse` too. An item for which it raises ValueError is reported and left out.
+        """
         result = []
         for node, path in self.items(key):
             text = node.text if isinstance(node, ScalarNode) else ""
@@ -257,11 +283,14 @@ class MappingView:
         return result
 
     def unique_strings(self, key: str) -> list[str]:
-        """Returns a list of strings without duplicates or empty entries."""
+        """Returns the list of strings at `key`, in order, without duplicates or empty strings."""
         return list(dict.fromkeys(filter(None, self.strings(key))))
 
     def pairs(self, key: str) -> dict[str, str | None]:
-        """Parses a mapping or a list of ``NAME=value``. A name without a value maps to None."""
+        """Returns the names and values at `key`, which may be written as a mapping or as a list of ``NAME=value``.
+
+        A name without a value maps to None.
+        """
         node = self.get(key)
         result: dict[str, str | None] = {}
         if isinstance(node, MapNode):
@@ -283,7 +312,7 @@ class MappingView:
         return result
 
     def label_pairs(self, key: str) -> dict[str, str]:
-        """Parses labels like ``pairs``, but maps a name without a value to an empty string."""
+        """Returns the labels at `key`, written as a mapping or a list of ``NAME=value``. A bare name maps to ""."""
         return {name: value or "" for name, value in self.pairs(key).items()}
 
 

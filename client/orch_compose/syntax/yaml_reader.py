@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 else:
     try:
         from yaml.cyaml import CParser as _Base
-    except ImportError:  # built without libyaml: the same nodes, ten times slower
+    # PyYAML was built without libyaml. Its Python parser gives the same nodes, but is ten times slower.
+    except ImportError:
         from yaml.composer import Composer
         from yaml.parser import Parser
         from yaml.reader import Reader
@@ -43,7 +44,7 @@ RESET: Final = "!reset"
 OVERRIDE: Final = "!override"
 
 _TOO_DEEP: Final = ("the file is nested too deeply", f"the limit is {MAX_DEPTH} levels", "flatten it")
-#: libyaml has no error type for its own limit, only this text.
+#: The text that identifies libyaml's error for its own nesting limit, which has no exception type of its own.
 _LIBYAML_TOO_DEEP: Final = "nesting depth"
 _PLAIN: Final = "plain"
 _QUOTED: Final = "quoted"
@@ -58,23 +59,29 @@ _NULL: Final = frozenset({"", "~", "null", "Null", "NULL"})
 
 
 class _Composer(_Base):
-    """A composer that tags scalars only as plain or quoted, without resolving their type."""
+    """A PyYAML composer that tags each scalar only as plain or quoted, so that this module can decide its type."""
 
     def resolve(self, kind: type[yaml.Node], _value: object, implicit: object) -> str:
-        """Returns the tag for an untagged node. Called by PyYAML."""
+        """Returns the tag for a node without an explicit one: plain or quoted for a scalar, or "".
+
+        PyYAML calls this.
+        """
         if kind is yaml.ScalarNode:
             return _PLAIN if isinstance(implicit, tuple) and implicit[0] else _QUOTED
         return ""
 
     def descend_resolver(self, *_arguments: object) -> None:
-        """Path resolvers are not used."""
+        """Does nothing. PyYAML calls this hook for path resolvers, which this composer does not use."""
 
     def ascend_resolver(self) -> None:
-        """Path resolvers are not used."""
+        """Does nothing. PyYAML calls this hook for path resolvers, which this composer does not use."""
 
 
 def resolve_scalar(text: str) -> str | int | float | bool | None:
-    """Resolves a plain scalar using the YAML 1.2 core schema. ``0440`` is also octal, as in Docker."""
+    """Converts an unquoted YAML scalar to None, a Boolean, a number or a string, by the YAML 1.2 core schema.
+
+    In addition, a number with a leading zero, such as ``0440``, is octal, as in Docker.
+    """
     if text in _NULL:
         return None
     if text in _TRUE or text in _FALSE:
@@ -89,7 +96,10 @@ def resolve_scalar(text: str) -> str | int | float | bool | None:
 
 
 def _resolve_integer(text: str) -> int | str:
-    """Returns the text itself if it is not valid octal, such as ``089``, or has too many digits for 64 bits."""
+    """Converts a YAML integer in decimal, octal, hexadecimal or binary notation to an int.
+
+    The text is returned unchanged if it is invalid octal, such as ``089``, or has too many decimal digits for 64 bits.
+    """
     digits = text.replace("_", "").lstrip("+-")
     sign = -1 if text[0] == "-" else 1
     if digits[:2] in ("0x", "0o", "0b"):
@@ -100,10 +110,12 @@ def _resolve_integer(text: str) -> int | str:
 
 
 def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None) -> MapNode | None:
-    """Reads the first document of ``text``, and charges its expanded size to ``budget``.
+    """Parses the first YAML document in `text` into a tree whose nodes record `file` and their line.
+
+    The document's size, with aliases expanded, counts towards the limit in `budget`.
 
     Returns:
-        Its mapping; None when the file has no usable mapping, in which case the report says why.
+        The top-level mapping, or None if the file has no usable mapping, in which case `report` says why.
     """
     try:
         _measure(text, file, budget or Budget())
@@ -117,7 +129,8 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
         mark = getattr(error, "problem_mark", None)
         line = mark.line + 1 if mark is not None else 1
         why = getattr(error, "problem", None) or getattr(error, "reason", None) or "it is nested too deeply"
-        if _LIBYAML_TOO_DEEP in why:  # libyaml scans ahead, so recent versions reach their own limit before ours
+        # libyaml scans ahead, so its recent versions reach their own nesting limit before we reach ours.
+        if _LIBYAML_TOO_DEEP in why:
             report.error(Mark(file, line), "", *_TOO_DEEP)
             return None
         column = f" in column {mark.column + 1}" if mark is not None else ""
@@ -137,8 +150,13 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
 
 
 def _measure(text: str, file: str, budget: Budget) -> None:
-    """Rejects alias bombs without expanding them, and nesting that would overflow the stack of the C composer."""
-    # The size of each anchored value, and the open collections with their anchors and what was spent before them.
+    """Scans a YAML document before it is parsed, and raises `ComposeError` if it is too large or too deeply nested.
+
+    The expanded size is added to `budget` without expanding any alias, which stops "billion laughs" attacks. The depth
+    is limited because deep nesting would overflow the stack of the C composer.
+    """
+    # `sizes` has the expanded size of each anchored value. `parents` has (anchor, budget spent before it) for each list
+    # or mapping that is still open.
     sizes: dict[str | None, int] = {}
     parents: list[tuple[str | None, int]] = []
     for event in iter(_Composer(text).get_event, None):  # type: ignore[call-arg]
@@ -184,7 +202,7 @@ class _Builder:
             self._report.error(mark, path, *_TOO_DEEP)
             return ScalarNode(None, "", mark)
         if node.tag == RESET:
-            return ScalarNode(None, "", mark, RESET)  # Whatever follows the tag is only a placeholder.
+            return ScalarNode(None, "", mark, RESET)  # The value after !reset is only a placeholder, and is ignored.
         tag = OVERRIDE if node.tag == OVERRIDE else ""
         if isinstance(node, yaml.ScalarNode):
             return self._scalar(node, path, mark, tag)
@@ -263,7 +281,7 @@ class _Builder:
         return MapNode(entries, mark, marks, tag)
 
     def _merge_sources(self, node: yaml.Node, path: str, depth: int) -> list[MapNode]:
-        """Returns the mappings of a ``<<`` merge key. Earlier ones take precedence."""
+        """Returns the mappings that a YAML merge key (``<<``) refers to, in order. Earlier mappings take precedence."""
         built = self.build(node, f"{path}.<<", depth + 1)
         sources = built.items if isinstance(built, ListNode) else [built]
         result = [source for source in sources if isinstance(source, MapNode)]
