@@ -74,7 +74,7 @@ def test_past_events_outlive_orchd_and_their_tasks(playground: Playground, docke
     playground.kill("orchd")
     playground.playground("start", "node-1", ok=False)
     told = wait_for(lambda: playground.orch(*story, ok=False).stdout, "the manager")
-    assert told.count("release 1 deployed by") == 1
+    assert told.count("release 1 deployed") == 1
     assert "failed on node-1: exit code 3\n" + "".join(f"    {number}\n" for number in range(11, 61)) in told
     window = ("events", "--since", since, "--until", str(time.time()), "--format", "{{.Type}} {{.Action}}")
     lines = wait_for(lambda: docker(*window, ok=False).stdout, "the gateway").splitlines()

@@ -98,7 +98,7 @@ def test_an_action_runs_once_and_only_as_previewed(cluster: Playground) -> None:
     back = preview(cluster, "rollback-stack", "kiosk", EVE, release=1)
     assert back["command"] == "orch stack rollback kiosk --to 1"
     cluster.deploy("kiosk", WEB + "  idle: {image: 'test:1', scale: 0}", "--detach")
-    with pytest.raises(Changed, match="deployed release 4"):
+    with pytest.raises(Changed, match="release 4"):
         back["act"]()
     assert "kiosk_idle" in str(ask(cluster, "stack-changes", READER, name="kiosk", release=4))
     preview(cluster, "remove-stack", "kiosk", EVE)["act"]()
@@ -193,7 +193,7 @@ def test_a_stack_from_docker_round_trips(cluster: Playground) -> None:
 
 
 def test_a_new_stack_asks_for_its_grants_and_reads_no_file(cluster: Playground) -> None:
-    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*the web UI cannot read other files"):
+    with pytest.raises(StackFileError, match=r"kiosk\.yml:8: .*web UI"):
         preview(cluster, "deploy", "kiosk", text=WEB + "    env_file: /etc/passwd")
     plan = preview(cluster, "deploy", "kiosk", text=WEB + "    privileged: true")
     assert plan["command"].endswith(" --grant")

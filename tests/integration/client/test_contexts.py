@@ -109,7 +109,7 @@ def test_a_context_that_cannot_be_used_says_why(tmp_path: Path) -> None:
         store.save(context_of("foreign", foreign, str(manager.address)))
         store.save(context_of("gone", manager.cluster.user("anna", CertificateRole.USER_ADMIN), "127.0.0.1:1"))
         for name, why, advice in (
-            ("expired", "the certificate expired on", "ask an admin for a new one: orch user create"),
+            ("expired", "the certificate expired on", "orch user create"),
             ("foreign", "the manager's certificate belongs to another cluster", "check the address"),
             ("gone", "127.0.0.1:1: Connection refused", "orch context inspect shows the addresses"),
         ):

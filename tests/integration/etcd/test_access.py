@@ -44,7 +44,7 @@ def use(spec: DatastoreSpec, files: tuple[Path, Path]) -> None:
 
 REFUSALS = {
     "wrong CA": "has a certificate that is not trusted .*; use the CA that signed it .--datastore-ca-file",
-    "no CA": "has a certificate that is not trusted .*--datastore-ca-file",
+    "no CA": "not trusted .*--datastore-ca-file",
     "no client certificate": "requires a client certificate; set --datastore-cert-file and --datastore-key-file",
     "foreign client certificate": "rejects the client certificate; use one that etcd's --trusted-ca-file signed",
     "expired client certificate": "rejects the client certificate; .* has not expired",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from unittest import mock
@@ -98,7 +99,8 @@ def test_failing_requests_roll_a_release_back(fields: str) -> None:
             assert "requests" in last.services[0].reason
         await asyncio.sleep(10)
         assert (site.serving, site.phase) == ({"old": 3}, objects.ROLLOUT_PHASE_ROLLED_BACK)
-        assert "requests, and the stable revision 0 of" in problems(site.cluster)["service/shop_web/update"].cause
+        cause = problems(site.cluster)["service/shop_web/update"].cause
+        assert re.search(r"the new revision failed \d+ of \d+ requests, and the stable revision 0 of \d+", cause)
         site.failing = set()
         await site.release("bad", 75)
         assert (site.serving, site.phase) == ({"bad": 3}, objects.ROLLOUT_PHASE_SUCCEEDED)
@@ -120,7 +122,7 @@ def test_a_failing_canary_is_promoted_only_by_force(action: str) -> None:
         await asyncio.sleep(5)
         assert site.serving == {"old": 3, "bad": 1}
         assert "canary that fails requests" in problems(cluster)["service/shop_web/update"].summary
-        with pytest.raises(FailedPrecondition, match="the new revision failed"):
+        with pytest.raises(FailedPrecondition, match=r"shop_web.* \d+ of \d+ requests"):
             await request(cluster, promote=True)
         site.requests = 10
         await client(cluster).services.promote("shop_web", force=True)

@@ -55,7 +55,7 @@ def test_a_first_revision_that_failed_is_no_rollback_target() -> None:
             cluster.behaviour.broken_env = "BROKEN=1"
             await cluster.deploy(shop(BROKEN))
             await cluster.deploy(shop(V2))
-            with pytest.raises(FailedPrecondition, match="never succeeded"):
+            with pytest.raises(FailedPrecondition, match="its previous revision never succeeded"):
                 await cluster.roll_back()
 
     run(scenario())

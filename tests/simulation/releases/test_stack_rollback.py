@@ -106,7 +106,7 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
             assert [item.spec.data for item in cluster.store.all(Secret) if not is_obsolete(item)] == [b"one"]
             assert not diff(cluster.store, DiffStackRequest(name="shop", from_release=1)).changes
             assert (await roll_back(cluster, request_id="once")).release == 3
-            with pytest.raises(FailedPrecondition, match="rolled back to release 1 already"):
+            with pytest.raises(FailedPrecondition, match="it has been rolled back to release 1 already"):
                 await roll_back(cluster)
             assert phases(cluster) == ["succeeded", "rolled_back", "succeeded"]
 

@@ -39,7 +39,7 @@ async def test_a_plan_stops_copying_access_rules_that_could_not_be_stored(world:
     with (
         patch.object(defaults, "TRANSACTION_BYTES", 1000),
         patch("orch_manager.store.access_rules.copy_of", wraps=copy_of) as copy,
-        pytest.raises(FailedPrecondition, match="the access rules of all services"),
+        pytest.raises(FailedPrecondition, match="the access rules of all services have more than 1000 bytes"),
     ):
         await world.call("PlanStack", request, READER)
     assert copy.call_count == 5

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from dataclasses import replace
 from functools import partial
@@ -80,7 +81,10 @@ async def test_access_rules_last_as_long_as_their_host(world: World) -> None:
     """It keeps its secret too, through a removal, a prune, and a deploy that replaces the host's only route."""
     assert not said(await world.deploy(key="ann:one", web=web(CLOSED), api=API))
     await world.settle()
-    assert "keeps its access rules" in said(await remove(world, "shop_web"))
+    assert (
+        "a.test keeps its access rules, although no route declares them: "
+        "to change them or to open the host, add the route a.test without a path"
+    ) in said(await remove(world, "shop_web"))
     await world.settle()
     with pytest.raises(FailedPrecondition, match="used by service shop_api"):
         await remove(world, "shop_pem", OBJECT_KIND_SECRET)
@@ -113,12 +117,14 @@ async def test_no_rollback_changes_who_enters(world: World) -> None:
     await world.settle()
     assert world.tasks() == tasks
     for release, image in ((0, "web:0"), (2, "web:1")):
-        assert said(await world.roll_back_stack(to=release)).startswith("a.test keeps its latest access rules")
+        assert said(await world.roll_back_stack(to=release)).startswith(
+            "a.test keeps its latest access rules: a rollback does not change who may enter"
+        )
         await world.settle()
         assert (passwords(world), world.spec().task.container.image) == ("ann:two", image)
     await world.deploy(key="ann:three", web=web(CLOSED, image="web:2"), api=API)
     await world.settle()
-    assert "keeps its latest access rules" in said(await world.roll_back())
+    assert "a.test keeps its latest" in said(await world.roll_back())
     await world.update(world.spec())
     await world.settle()
     assert passwords(world) == "ann:three"
@@ -169,7 +175,7 @@ async def test_single_writes_declare_access_rules(world: World) -> None:
     await world.call("Create", control.CreateRequest(spec=control.Spec(service=docs)))
     assert in_force(world).access_rules.allow_ips == ["10.0.0.0/8"]
     spec.endpoint.routes[0].ClearField("access_rules")
-    assert "no longer has allow_ips" in said(await world.update(spec))
+    assert "a.test is now open to everyone: its route no longer has allow_ips" in said(await world.update(spec))
     assert in_force(world) == HostAccessRules()
 
 
@@ -231,14 +237,16 @@ async def test_forward_auth_that_lets_nobody_in_gives_a_warning(world: World) ->
 
     await world.deploy("auth", web=web("auth.localhost, {host: auth.test, allow_ips: ['::1']}"))
     assert "serves only hosts in .localhost" in await deploy("auth.localhost/verify")
-    assert "add /verify to `public_paths` of auth.test" in await deploy("auth.test/verify")
+    assert re.search(r"/verify .*`public_paths`.* auth\.test", await deploy("auth.test/verify"))
     await world.deploy("auth", web=web("{host: auth.test, allow_ips: ['::1'], public_paths: [/verify]}"))
     assert not await deploy("auth.test/verify")
     assert "has no route of its own" in await deploy("a.test/typo/verify", api=API)
-    assert "add /api to `public_paths`" in await deploy("a.test/api/verify", api=API)
+    warning = "a.test also protects its forward-auth service: if users sign in there, add /api to `public_paths`"
+    assert warning in await deploy("a.test/api/verify", api=API)
     assert not await deploy("a.test/api/verify, public_paths: [/api]", api=API)
-    assert "give the forward-auth service the route a.test/api" in said(await remove(world, "shop_api"))
-    assert "no longer has forward_auth" in said(await world.deploy(web=web(OFFICE)))
+    advice = "correct forward_auth, or give the forward-auth service the route a.test/api"
+    assert advice in said(await remove(world, "shop_api"))
+    assert re.search(r"a\.test .*no longer .*forward_auth", said(await world.deploy(web=web(OFFICE))))
 
 
 @simulated
@@ -308,7 +316,9 @@ async def test_access_rules_always_fit_into_what_nodes_get(world: World) -> None
         return web(", ".join(BELOW.replace("a.x", f"h{first + number}.x") for number in range(count)))
 
     deploy = partial(world.deploy, key="\n".join(f"user{number}:p" for number in range(256)), web=web(WILDCARD))
-    with pytest.raises(FailedPrecondition, match="the access rules of service shop_one have"):
+    with pytest.raises(
+        FailedPrecondition, match=r"the access rules of service shop_one have \d+ bytes, and may have \d+"
+    ):
         await deploy(one=protected(0, 250))
     await deploy(one=protected(0, 90), two=protected(90, 90), three=protected(180, 90))
     for name in ("shop_one", "shop_two", "shop_three"):
@@ -349,7 +359,10 @@ async def test_a_host_that_falls_to_its_wildcard_keeps_its_access_rules(world: W
         await world.deploy(key="ann:one", web=web(f"{WILDCARD}, {BELOW}", "" if undo else failing, image="web:2"))
         await asyncio.sleep(60 if undo else 700)
         if undo:
-            assert "a.x.localhost keeps its access rules" in said(await undo())
+            assert (
+                "a.x.localhost keeps its access rules, because *.x.localhost still serves it: to end that, "
+                "add the route a.x.localhost with the access rules of the wildcard, if any, and then remove it"
+            ) in said(await undo())
         await world.settle()
         assert list(world.routes()) == ["*.x.localhost"]
         assert assigned(world) == {"*": "", "a": "ann:one"}
@@ -422,10 +435,13 @@ async def test_hosts_that_a_wildcard_serves_cannot_pile_up(world: World) -> None
         await world.deploy(stack, web=web(routes), admin=web(OFFICE.replace("a.test", f"h{host}.{stack}.localhost")))
 
     await world.allow("shop", "*.shop.localhost")
+    too_many = (
+        r"the routes of \*\.\S+ times the protected hosts below it would be \d+, and the limit is \d+|routes in total"
+    )
     for stack, paths in (("blog", defaults.WILDCARD_ROUTE_COPIES // 2), ("shop", defaults.TEAM_ROUTES // 4)):
         await deploy(stack, 1, paths)
         await deploy(stack, 2, paths)
-        with pytest.raises((FailedPrecondition, PermissionDenied), match=r"protected hosts below it|routes in total"):
+        with pytest.raises((FailedPrecondition, PermissionDenied), match=too_many):
             await deploy(stack, 3, paths)
 
 
@@ -466,7 +482,7 @@ async def test_a_path_returns_with_the_last_access_rules_of_its_host(world: Worl
     await world.deploy(web=web("b.test"), api=web("b.test/api", image="web:2"))
     await world.settle()
     assert not claimants(world.cluster.store, "a.test")
-    assert "a.test keeps its access rules" in said(await world.roll_back("shop_api"))
+    assert "add the route a.test" in said(await world.roll_back("shop_api"))
     assert passwords(world) == "ann:one"
 
 
@@ -497,7 +513,7 @@ async def test_removed_access_rules_return_as_they_were_last_declared(world: Wor
     for route, release in (("a.test", 2), ("b.test", 2), ("b.test", 1)):
         await world.deploy(web=web(route, image="web:2"))
         await world.settle()
-        assert "a.test keeps its latest access rules" in said(await world.roll_back_stack(to=release))
+        assert "a.test keeps its latest" in said(await world.roll_back_stack(to=release))
         await world.settle()
         assert (passwords(world), in_force(world).access_rules.allow_ips) == ("ann:two", ["10.0.0.0/8"])
         assert not is_obsolete(world.cluster.store.find(Secret, name="shop_new")[0])

@@ -54,7 +54,7 @@ async def test_a_wildcard_covers_its_hosts_again(world: World) -> None:
     await release(world, web=web(f"{WILDCARD}, {{host: {BELOW}, {ALLOW}}}"))
     await release(world, web=web(WILDCARD))
     await release(world, web=web("b.test", image="web:2"))
-    assert f"{BELOW} keeps its access rules" in str((await world.roll_back_stack(to=2)).warnings)
+    assert f"{BELOW} keeps" in str((await world.roll_back_stack(to=2)).warnings)
     assert (state(world, BELOW), state(world, "b.x.localhost")) == ("protected", "open")
 
 
@@ -110,7 +110,7 @@ async def test_a_deploy_that_declares_the_host_decides(world: World) -> None:
     """Once it has opened the host, the earlier access rules stay away from its paths and its wildcard."""
     await release(world, web=web(f"{{host: {BELOW}, {ALLOW}}}"))
     await release(world, web=web("b.test"))
-    assert "keeps its access rules" in str((await world.deploy(web=web(f"{BELOW}/api"))).warnings)
+    assert f"{BELOW} keeps" in str((await world.deploy(web=web(f"{BELOW}/api"))).warnings)
     await release(world, web=web("b.test"))
     for route in (BELOW, f"{BELOW}/api", WILDCARD):
         await release(world, web=web(route))

@@ -141,7 +141,7 @@ def test_the_count_follows_the_load(target: str, tmp_path: Path) -> None:
         assert await cluster.counts_during(2 * DELAY_S) == [4]
         assert cluster.store.index == index
         assert await cluster.counts_during(DELAY_S - 5, 0.5) == [4]
-        assert "the scale-down delay ends in" in (await cluster.reasons())[0]
+        assert "fewer replicas would do, and the scale-down delay ends in" in (await cluster.reasons())[0]
         assert not await cluster.reasons("other")
         falling = await cluster.counts_during(45)
         assert (falling == sorted(falling, reverse=True), falling[-1]) == (True, 1)

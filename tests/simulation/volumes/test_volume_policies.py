@@ -259,7 +259,8 @@ async def test_the_advice_for_a_failover_is_possible(harness: Harness) -> None:
     info = await call_as(harness.cluster, ADMIN, "ClusterInfo", ClusterInfoRequest())
     info.troubled_volumes[0].copy.is_leased = True
     waiting = {each.name: each for each in find_problems(replace(snapshot(harness.cluster), info=info))}
-    assert "fails over automatically 75 s after node2" in waiting["shop_db"].advice
+    advice = "The volume fails over automatically 75 s after node2 fell silent, unless that node returns."
+    assert advice in waiting["shop_db"].advice
     assert not any("volume failover" in each.advice + each.command for each in waiting.values())
     info.troubled_volumes[0].copy.standby.node_id = "node2"  # which is down
     stranded = find_problems(replace(snapshot(harness.cluster), info=info))

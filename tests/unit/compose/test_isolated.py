@@ -136,7 +136,7 @@ def test_files_and_variables_are_refused_with_line_and_advice(text: str, tmp_pat
     assert answers[0] == answers[1]
     (problem,) = answers[0]
     assert problem.mark == ("shop.yml", 4)
-    assert "the web UI" in problem.why
+    assert ("the web UI cannot read other files" if "PATH" in text else "the web UI") in problem.why
     assert "orch deploy" in problem.hint or "absolute path" in problem.hint
 
 

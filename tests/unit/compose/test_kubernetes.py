@@ -173,7 +173,9 @@ def test_a_protected_host_gets_no_ingress() -> None:
     )
     manifests = translate(load("services: {" + services + "}"))
     assert "Ingress" not in [item["kind"] for item in manifests.objects]
-    assert sum("without its access rules" in note for note in manifests.notes) == 2
+    for route in ("a.test", "a.test/x"):
+        sentence = f"the route {route} is left out: an Ingress would serve a.test without its access rules"
+        assert sum(sentence in note for note in manifests.notes) == 1
 
 
 def test_the_wildcard_above_a_protected_host_gets_no_ingress() -> None:

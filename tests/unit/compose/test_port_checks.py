@@ -58,7 +58,11 @@ def test_spellings(check: str, rest: str, expected: HealthConfig) -> None:
         ("{tcp: 1, http: 2}", "", "either http or tcp"),
         ("{}", "", "either http or tcp"),
         ("{http: /up}", "expose: [1, 2]", "write 1/up"),
-        ("{tcp: 22}", "network_mode: host", "any process on the node"),
+        (
+            "{tcp: 22}",
+            "network_mode: host",
+            "with network_mode host, an HTTP or TCP check could reach any process on the node: use healthcheck.test",
+        ),
     ],
 )
 def test_refusals(check: str, rest: str, problem: str) -> None:

@@ -105,7 +105,10 @@ def test_values_get_the_normal_form_that_managers_demand() -> None:
         ("redirect: *.b.test", "put quotes around"),
         ("public_paths: /x", "no access rules"),
         ("forward_auth: b.test, public_paths: /", "the whole host"),
-        ("forward_auth: b.test, path: /x", "cannot have access rules"),
+        (
+            "forward_auth: b.test, path: /x",
+            "a.test/x cannot have access rules, because a path can be spelled in too many ways",
+        ),
         ("redirect: b.test, sticky: true", "do not apply"),
         ("protocol: grpc", "http, h2c"),
         ("hsts: 300", "such as 30d"),
@@ -134,7 +137,7 @@ def test_a_bad_value_is_refused_with_its_line(text: str, message: str) -> None:
         ("a.test,public_paths=x,y,basic_auth=users", "repeat the key"),
         ("a.test,b.test,basic_auth=users", "space between routes"),
         ("a.test,forward_auth=b.test,forward_auth=c.test", "twice"),
-        ("a.test/x,basic_auth=users", "cannot have access rules"),
+        ("a.test/x,basic_auth=users", "a.test/x cannot have"),
         pytest.param("a.test,basic_auth=" + "a" * 300, "basic_auth has 300", id="long"),
     ],
 )
@@ -199,8 +202,8 @@ def test_access_rules_that_extends_or_a_label_drops_give_a_warning(form: str) ->
             later = "services: {web: {%s " + form % tag + "}}"
             extended = load(later % "extends: {file: base, service: web},", files={"base": base})
             for stack in (load(base, later % ""), extended):
-                expected = ["these routes have no access rules"] if is_replaced and not tag else []
-                assert [warning.what for warning in stack.warnings] == expected
+                expected = [True] if is_replaced and not tag else []
+                assert ["!override" in warning.hint for warning in stack.warnings] == expected
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,8 @@ def test_the_web_ui_follows_the_managers(trio: Playground) -> None:
     wait_for(lambda: on_node(third, is_listening), "the port to open", 60)
     wait_for(lambda: on_node(third, lambda: browse(url, token=token)[1]), "the session to work", 60)
     refused = trio.orch("service", "create", "--name", "thief", "-p", f"{defaults.WEB_UI_PORT}:80", "test:1", ok=False)
-    assert "is reserved for the web UI" in refused.stderr
+    assert str(defaults.WEB_UI_PORT) in refused.stderr
+    assert "web UI" in refused.stderr
     trio.recover()
 
 

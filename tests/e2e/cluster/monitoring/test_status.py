@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from pathlib import Path
 from typing import Any
@@ -152,7 +153,7 @@ def test_a_volume_on_a_dead_node(healthy_cluster: Playground) -> None:
         assert restore == "orch volume restore shop_data"
         assert from_file.startswith("orch volume import --force --replaces node-5 ")
         healthy_cluster.orch(*shlex.split(drain)[1:], ok=False)
-        assert "volume shop_data has an orphaned copy on node-5" in healthy_cluster.orch("status", ok=False).stdout
+        assert re.search(r"volume shop_data .*orphaned.* node-5", healthy_cluster.orch("status", ok=False).stdout)
         healthy_cluster.start(5)
         healthy_cluster.recover()
         healthy_cluster.orch("node", "activate", "node-5")

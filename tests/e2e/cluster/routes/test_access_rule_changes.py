@@ -50,7 +50,7 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         assert statuses("first") == {200}
         deploy("second", basic_auth="users")
         assert (statuses("first"), statuses("second")) == ({401}, {200})
-        assert "keeps its latest access rules" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
+        assert f"{HOST} keeps its latest" in playground.orch("stack", "rollback", "closed", "--to=1").stderr
         assert (statuses("first"), statuses("second")) == ({401}, {200})
         assert {task.id for task in playground.running()} == tasks
 
@@ -66,7 +66,7 @@ def test_a_stranger_never_gets_a_page(lab: Lab) -> None:
         wait_for(lambda: lab.haproxies(2) and killed.isdisjoint(lab.haproxies(2)), "a new HAProxy", 60)
         knocks.wait_for(401)
 
-        assert "keeps its access rules" in playground.orch("service", "rm", "closed_web").stderr
+        assert f"add the route {HOST}" in playground.orch("service", "rm", "closed_web").stderr
         knocks.wait_for(401)
         wait_for(lambda: statuses("second") == {200}, "the remaining path")
         playground.orch("stack", "rm", "closed")
@@ -112,10 +112,10 @@ def test_access_rules_outlast_dockers_commands_and_a_restore(tmp_path: Path, bus
                     docker("service", *command, "--detach", "shop_admin")
                     wait_for(has_succeeded, "the rollback", 60)
                     result = docker("service", "update", "--detach", "--label-add", f"by={command[0]}", "shop_admin")
-                    assert "other access rules than the label" in result.stderr
+                    assert f"{host} has other" in result.stderr
                     wait_for(lambda: admitted() == {"second"}, "the present password")
                 deploy(2, None)
-                assert "keeps its access rules" in lab.deploy("shop", web=service("*.shop.localhost")).stderr
+                assert f"{host} keeps" in lab.deploy("shop", web=service("*.shop.localhost")).stderr
                 assert admitted() == {"second"}
                 assert site.serial() == replace(site, host="ann.shop.localhost").serial()
                 assert host in playground.orch("route", "ls").stdout

@@ -172,7 +172,11 @@ def test_route_flags() -> None:
 def test_replacing_a_route_does_not_drop_its_access_rules_by_accident() -> None:
     """Both pieces of advice work."""
     stored = built("--route a.test,basic_auth=users web")
-    with pytest.raises(UsageError, match="add basic_auth=users to keep its access rules"):
+    message = (
+        "a.test would lose basic_auth: "
+        "add basic_auth=users to keep its access rules, or --route-rm a.test to replace it"
+    )
+    with pytest.raises(UsageError, match=message):
         built("web --route-add a.test,port=81", stored)
     assert built("web --route-add a.test,port=81,basic_auth=users", stored).endpoint.routes[0].port == 81
     (opened,) = built("web --route-add a.test --route-rm a.test", stored).endpoint.routes
@@ -182,7 +186,7 @@ def test_replacing_a_route_does_not_drop_its_access_rules_by_accident() -> None:
 def test_adding_an_access_rule_does_not_drop_another() -> None:
     """The advice has all that the route would lose, including the port that the managers cannot find again."""
     stored = built("--route a.test,port=81,basic_auth=users,public_paths=/hooks web")
-    with pytest.raises(UsageError, match="add port=81,basic_auth=users,public_paths=/hooks to keep its access rules"):
+    with pytest.raises(UsageError, match=r"a\.test .* port=81,basic_auth=users,public_paths=/hooks "):
         built("web --route-add a.test,allow_ips=10.0.0.0/8", stored)
     (swapped,) = built("web --route-add a.test,allow_ips=10.0.0.0/8 --route-rm a.test", stored).endpoint.routes
     assert (swapped.access_rules.basic_auth, list(swapped.access_rules.allow_ips)) == ("", ["10.0.0.0/8"])
@@ -201,7 +205,10 @@ def test_an_unchanged_label_does_not_replace_newer_access_rules() -> None:
     stored.endpoint.routes[0].access_rules.basic_auth = "users"
     spec, warnings = build_spec(parse("service", "update", ["web", "--publish-add", "81:80"], "")[1], stored)
     assert spec.endpoint.routes[0].access_rules.basic_auth == "users"
-    assert "other access rules than the label" in warnings[0]
+    assert (
+        "a.test has other access rules than the label orch.routes says: set the route again, or correct the label"
+        in warnings[0]
+    )
 
 
 def test_a_label_that_is_spelt_like_the_flag_gives_a_warning() -> None:

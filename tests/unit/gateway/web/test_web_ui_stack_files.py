@@ -19,7 +19,7 @@ NEW = StackSpec(name="shop")
 def test_a_file_is_loaded_and_a_bomb_is_refused() -> None:
     loaded = asyncio.run(stack_files.load("eve", NEW, "services: {web: {image: web, build: .}}"))
     assert loaded.spec.services[0].annotations.name == "shop_web"
-    assert str(loaded.warnings[0]).startswith("shop.yml:1: services.web.build: the web UI does not build")
+    assert str(loaded.warnings[0]).startswith("shop.yml:1: services.web.build: the web UI does not build images")
     levels = "".join(f"x-{n + 1}: &a{n + 1} [{f'*a{n}, ' * 9}]\n" for n in range(20))
     with pytest.raises(StackFileError, match="too large"):
         asyncio.run(stack_files.load("eve", NEW, f"x-0: &a0 [1]\n{levels}"))

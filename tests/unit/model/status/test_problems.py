@@ -484,5 +484,6 @@ def test_a_diverged_copy_is_told_apart_from_an_orphaned_one() -> None:
     snapshot = healthy()
     kept = snapshot.info.unusable_copies.add(volume="data", state=types.VOLUME_COPY_STATE_ORPHANED)
     assert "diverged" not in only(snapshot).summary
+    assert only(snapshot).summary.startswith("has an orphaned copy on ")
     kept.state = types.VOLUME_COPY_STATE_DIVERGED
     assert "diverged" in only(snapshot).summary

@@ -285,7 +285,8 @@ def test_records_moved_between_files_are_refused() -> None:
 def test_wrong_key_is_refused() -> None:
     """A log cannot be read with the wrong key, and the error names the required one."""
     disk, _, _, _ = small_log()
-    with pytest.raises(EncryptionKeyError, match=f"needs encryption key {KEYS.current_id.hex()}"):
+    message = rf"cannot decrypt .+: it needs encryption key {KEYS.current_id.hex()}, but the key file contains \w+"
+    with pytest.raises(EncryptionKeyError, match=message):
         make_log(disk, Keyring.generate()).recover(1)
 
 
