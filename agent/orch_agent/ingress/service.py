@@ -167,9 +167,9 @@ class Ingress:
         return 0.0
 
     async def _checked_at_unix_s(self) -> int:
-        """Returns when the last successful readiness check arrived, in Unix seconds, or 0 if there was none.
+        """Returns when HAProxy last told an external load balancer that it is ready, in Unix seconds, or 0.
 
-        It uses a separate connection to HAProxy, because the main loop may be waiting for the network process.
+        It opens its own connection to HAProxy, because the loop that owns the usual connection may be blocked.
         """
         if (api := await self.process.connect()) is None:
             return 0

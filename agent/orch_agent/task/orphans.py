@@ -41,8 +41,9 @@ def move_to_volume(key: str, name: str, parts: Mapping[str, Path], volumes: Volu
 def check_not_orphaned(key: str, volumes: VolumeStore) -> None:
     """Refuses to start a standalone container whose files `move_to_volume` has moved into a volume.
 
-    This happens when another restore of the cluster brings the container back. The files are not moved back
-    automatically, because anyone who could mount the volume could have changed where their paths lead.
+    The files are moved when a restore from an old backup makes the cluster forget the container, and a later restore
+    can bring the container back. The files are not moved back automatically, because anyone who could mount the volume
+    could have changed where their paths lead.
 
     Raises:
         TaskFailure: the container's files are in a volume.

@@ -24,7 +24,7 @@ class Snapshots:
     """Manages the writable layers of a node's containers. Only one process may use the directory at a time."""
 
     def __init__(self, root: Path) -> None:
-        """Opens `root`, creating it if necessary."""
+        """Creates the directories for the layers below `root`, and starts the thread that deletes removed layers."""
         self._tasks = root / "tasks"
         self._trash = root / "trash"
         for directory in (self._tasks, self._trash):

@@ -148,9 +148,9 @@ def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) ->
 
 
 def _full_disk(snapshot: Snapshot, service: Service, route: FailingRoute) -> ClusterProblem | None:
-    """Returns the problem of a full disk that may explain a route's errors, or None.
+    """Returns a disk pressure problem that may explain a route's errors, or None.
 
-    The disk is on a node that runs the service, or that runs another service which it seems to use.
+    The disk is on a node that runs the service, or one of the services that it probably depends on.
     """
     if route.cause not in IN_APPLICATION or route.finding:
         return None

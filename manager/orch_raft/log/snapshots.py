@@ -163,7 +163,7 @@ class SnapshotReceiver:
         self._chunks.write(data)
 
     def finish(self) -> int:
-        """Syncs the staged snapshot and returns its size in bytes. Raises OSError on failure."""
+        """Syncs the new snapshot file, renames it into place and returns its size in bytes. Raises OSError."""
         self._chunks.finish()
         self._file.sync_data()
         self._file.close()
