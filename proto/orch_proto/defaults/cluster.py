@@ -6,7 +6,9 @@ from orch_proto.defaults.table import MIB, SettingGroup
 
 _group = SettingGroup("Scheduling")
 FAULTY_NODE_FAILURES: Final = _group.add("task failures that deprioritise a node", 5, "count", "default", "as in Swarm")
-FAULTY_NODE_WINDOW_MS: Final = _group.add("window of those failures", 300_000, "ms", "default", "as in Swarm")
+FAULTY_NODE_WINDOW_MS: Final = _group.add(
+    "period in which task failures count against a node", 300_000, "ms", "default", "as in Swarm"
+)
 TASK_HISTORY_MAX: Final = _group.add("maximum task history per slot", 1_000, "count", "limit", "bounds the store")
 TASK_HISTORY: Final = _group.add("task history per slot", 5, "count", "default", "as in Swarm")
 
@@ -18,75 +20,113 @@ HEARTBEAT_PERIOD_MAX_MS: Final = _group.add(
     "longest heartbeat period", 300_000, "ms", "limit", "detecting a dead node takes three periods"
 )
 FOUND_VOLUME_COPIES: Final = _group.add(
-    "volumes of a node that are recorded from its disk",
+    "volumes found on a node's disk that the leader records",
     10_000,
     "count",
     "limit",
-    "those that tasks mount have no limit",
+    "a compromised node must not fill the store; volumes that tasks mount have no limit",
 )
-HEARTBEAT_PERIOD_MS: Final = _group.add("heartbeat", 5_000, "ms", "default", "as in Swarm")
+HEARTBEAT_PERIOD_MS: Final = _group.add("heartbeat period of a node", 5_000, "ms", "default", "as in Swarm")
 HEARTBEATS_PER_SECOND: Final = _group.add(
-    "heartbeats of all nodes per second", 60, "count", "limit", "above 300 nodes, the period grows"
+    "heartbeats of all nodes per second", 60, "count", "limit", "above 300 nodes, the heartbeat period grows"
 )
 HEARTBEAT_JITTER_MS: Final = _group.add("heartbeat jitter", 500, "ms", "default", "as in Swarm")
-HEARTBEAT_GRACE_PERIODS: Final = _group.add("heartbeats missed until DOWN", 3, "count", "default", "as in Swarm")
+HEARTBEAT_GRACE_PERIODS: Final = _group.add(
+    "missed heartbeats before a node is DOWN", 3, "count", "default", "as in Swarm"
+)
 DAEMON_RESTART_GRACE_MS: Final = _group.add(
-    "wait for a daemon that was stopped", 120_000, "ms", "default", "its tasks keep running, as during an upgrade"
+    "wait for a node whose `orchd` was stopped",
+    120_000,
+    "ms",
+    "default",
+    "the node's tasks keep running meanwhile, as during an upgrade",
 )
 RESTORED_NODE_GRACE_MS: Final = _group.add(
-    "wait for a node after a restore", 600_000, "ms", "default", "time to rejoin it before its tasks are replaced"
+    "wait for a node after the cluster is restored",
+    600_000,
+    "ms",
+    "default",
+    "time to rejoin the node before its tasks are replaced",
 )
 IMAGE_COPIES_CHECK_MS: Final = _group.add(
-    "check that a built image is on two nodes", 600_000, "ms", "default", "also when one of them goes down"
+    "interval between checks that a built image is on two nodes",
+    600_000,
+    "ms",
+    "default",
+    "the check also runs when one of these nodes goes down",
 )
 IMAGE_PLATFORMS: Final = _group.add(
     "platforms of an image", 64, "count", "limit", "each task stores them; an image with more may go to any node"
 )
 IMAGE_PLATFORMS_WAIT_MS: Final = _group.add(
-    "lookup of the platforms of a digest", 5_000, "ms", "limit", "for nodes, and again for the registry"
+    "timeout for looking up an image's platforms by digest",
+    5_000,
+    "ms",
+    "limit",
+    "applies once to asking the nodes, and again to asking the registry",
 )
 IMAGE_COPY_RETRY_MS: Final = _group.add(
-    "retry of a built image's second copy", 60_000, "ms", "default", "each attempt may transfer the whole image"
+    "retry delay for copying a built image to a second node",
+    60_000,
+    "ms",
+    "default",
+    "each attempt may transfer the whole image",
 )
 HEARTBEAT_GRACE_PERIODS_UNKNOWN: Final = _group.add(
-    "heartbeats missed after a change of leader",
+    "missed heartbeats before a node is DOWN, after a change of leader",
     6,
     "count",
     "default",
     "as in Swarm: nodes need time to find the new leader",
 )
 ORPHANED_AFTER_MS: Final = _group.add(
-    "node down until its tasks are ORPHANED", 86_400_000, "ms", "default", "as in Swarm"
+    "time that a node is down before its tasks are ORPHANED", 86_400_000, "ms", "default", "as in Swarm"
 )
 RECONCILE_RETRY_MS: Final = _group.add(
     "first retry after a reconcile error", 1_000, "ms", "default", "doubles each time"
 )
 RECONCILE_RETRY_MAX_MS: Final = _group.add(
-    "longest delay between those retries", 256_000, "ms", "limit", "about 4 minutes"
+    "longest retry delay after a reconcile error", 256_000, "ms", "limit", "about 4 minutes"
 )
 EVENT_HISTORY: Final = _group.add("Docker events that a node keeps", 1024, "count", "limit", "Docker keeps 256")
 EVENT_STORE_BYTES: Final = _group.add("stored events per manager", 64 * 2**20, "bytes", "limit", "about 100,000 events")
 EVENT_AGE_MS: Final = _group.add("age of stored events", 30 * 86_400_000, "ms", "limit", "30 days")
 EVENT_BACKLOG: Final = _group.add("events in memory while the disk is full", 10_000, "count", "limit", "about 4 MiB")
 EVENT_COPY_WAIT_MS: Final = _group.add(
-    "wait for events from other managers", 30_000, "ms", "limit", "then the answer shows a gap"
+    "wait for events from other managers", 30_000, "ms", "limit", "after that, the list of events shows a gap"
 )
-EVENT_OUTPUT_LINES: Final = _group.add("last lines of a failed task", 50, "count", "limit", "enough for a traceback")
-EVENT_OUTPUT_BYTES: Final = _group.add("size of those lines", 4096, "bytes", "limit", "they pass through the log")
+EVENT_OUTPUT_LINES: Final = _group.add(
+    "lines of a failed task's output that its event keeps", 50, "count", "limit", "enough for a traceback"
+)
+EVENT_OUTPUT_BYTES: Final = _group.add(
+    "size of a failed task's output in its event",
+    4096,
+    "bytes",
+    "limit",
+    "the output is replicated through the datastore's log",
+)
 EVENT_LABELS_BYTES: Final = _group.add("labels in an event", 16 * 1024, "bytes", "limit", "the longest are left out")
-AGENT_BACKOFF_FIRST_MS: Final = _group.add("agent's first backoff", 100, "ms", "default", "as in Swarm")
-AGENT_BACKOFF_LAST_MS: Final = _group.add("agent's longest backoff", 8_000, "ms", "default", "as in Swarm")
+AGENT_BACKOFF_FIRST_MS: Final = _group.add("agent's first reconnection backoff", 100, "ms", "default", "as in Swarm")
+AGENT_BACKOFF_LAST_MS: Final = _group.add("agent's longest reconnection backoff", 8_000, "ms", "default", "as in Swarm")
 RECONNECT_SPREAD_MS: Final = _group.add(
-    "spread of attempts to connect, per node", 4, "ms", "default", "what a handshake and a new session cost the leader"
+    "jitter of agents' reconnections, per node in the cluster",
+    4,
+    "ms",
+    "default",
+    "the time that the leader needs for one handshake and a new session",
 )
 AGENT_CONNECT_WAIT_MS: Final = _group.add(
-    "agent's wait for a connection", 3_000, "ms", "limit", "a partitioned manager does not even refuse it"
+    "agent's timeout for connecting to a manager",
+    3_000,
+    "ms",
+    "limit",
+    "a partitioned manager neither accepts nor refuses the connection",
 )
 SESSION_KEEPALIVE_MS: Final = _group.add(
     "silence before gRPC pings an agent or its manager", 60_000, "ms", "default", "heartbeats make pings unnecessary"
 )
 CONNECT_TIMEOUT_MS: Final = _group.add(
-    "connecting to a node", 2_000, "ms", "limit", "covers the TLS handshake with a distant or busy host"
+    "timeout for connecting to a node", 2_000, "ms", "limit", "covers the TLS handshake with a distant or busy host"
 )
 SHUTDOWN_LEADER_WAIT_MS: Final = _group.add(
     "time that a stopping node waits for the leader",
@@ -96,11 +136,11 @@ SHUTDOWN_LEADER_WAIT_MS: Final = _group.add(
     "allows for an election; then the node proceeds without a leader",
 )
 SHUTDOWN_SNAPSHOTS_MS: Final = _group.add(
-    "time that a stopping node waits for its last snapshots",
+    "time that a stopping node waits for its last volume snapshots to reach standbys",
     120_000,
     "ms",
     "limit",
-    "they have the writes of one period; a shutdown must end even if they do not arrive",
+    "the snapshots contain the writes of only one period, and a shutdown must end even if they do not arrive",
 )
 SYSTEMD_CALL_MS: Final = _group.add("wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
 ALONE_AFTER_MS: Final = _group.add(
@@ -122,26 +162,42 @@ ASSIGNMENT_BATCH_CHANGES: Final = _group.add("changes in one assignment message"
 DESCRIPTION_REFRESH_MS: Final = _group.add("node description refresh", 20_000, "ms", "default", "as in Swarm")
 NODE_CHECK_INTERVAL_MS: Final = _group.add("node health check interval", 2_000, "ms", "default", "cheap when idle")
 STALLED_STREAM_MS: Final = _group.add(
-    "wait for a stalled copy or forwarded connection", 300_000, "ms", "limit", "outlasts a busy application"
+    "timeout for a stalled file copy or forwarded connection",
+    300_000,
+    "ms",
+    "limit",
+    "a busy application may stop reading for a while",
 )
 NODE_DEVICES: Final = _group.add("CDI device names on a node", 512, "count", "limit", "8 GPUs in 7 slices have 113")
 DEVICE_HOOK_TIMEOUT_MS: Final = _group.add(
-    "time for a hook of a CDI device", 10_000, "ms", "default", "NVIDIA's take under a second"
+    "timeout for a hook of a CDI device", 10_000, "ms", "default", "NVIDIA's hooks take under a second"
 )
 NODE_PROCESS_SILENT_CHECKS: Final = _group.add(
-    "unanswered checks that make a node unhealthy", 5, "count", "limit", "longer than a helper process's restart"
+    "unanswered checks of a helper process that make its node unhealthy",
+    5,
+    "count",
+    "limit",
+    "a helper process restarts in less time",
 )
 NODE_PROCESS_CRASHES: Final = _group.add(
-    "checks with a crash that make a node unhealthy", 5, "count", "limit", "a single crash harms no task"
+    "crashes of a helper process that make its node unhealthy",
+    5,
+    "count",
+    "limit",
+    "a single crash harms no task; each check counts at most one",
 )
 NODE_PROCESS_STABLE_MS: Final = _group.add(
-    "time after which crashes are forgotten", 15_000, "ms", "default", "three times the longest restart delay"
+    "time after which a helper process's crashes are forgotten",
+    15_000,
+    "ms",
+    "default",
+    "three times the longest restart delay",
 )
 NODE_FREE_STATE_BYTES: Final = _group.add(
     "free space needed in the state directory", 64 << 20, "bytes", "limit", "a manager can still record the problem"
 )
 NODE_FREE_RUN_BYTES: Final = _group.add(
-    "free space needed in the run directory", 1 << 20, "bytes", "limit", "the records and secrets of a task"
+    "free space needed in the run directory", 1 << 20, "bytes", "limit", "enough for the records and secrets of a task"
 )
 NODE_PROBLEMS: Final = _group.add(
     "problems that a node reports", 8, "count", "limit", "they are copied into the status of pending tasks"
@@ -149,64 +205,106 @@ NODE_PROBLEMS: Final = _group.add(
 NODE_TEXT_LENGTH: Final = _group.add(
     "characters in a node's name or problem", 253, "count", "limit", "the longest DNS name (RFC 1035)"
 )
-NODE_FREE_INODES: Final = _group.add("free inodes needed", 100, "count", "limit", "the files of a few tasks")
+NODE_FREE_INODES: Final = _group.add(
+    "free inodes that a node needs", 100, "count", "limit", "enough for the files of a few tasks"
+)
 PRESSURE_PERCENT: Final = _group.add(
     "usage of a disk or of memory that counts as pressure", 90, "%", "default", "unused images are removed before that"
 )
-PRESSURE_MS: Final = _group.add("how long that usage must last", 30_000, "ms", "default", "a short peak wakes nobody")
-PRESSURE_END_PERCENT: Final = _group.add("usage below which the pressure ends", 87, "%", "default", "avoids flapping")
+PRESSURE_MS: Final = _group.add(
+    "duration of high usage before disk or memory pressure is reported",
+    30_000,
+    "ms",
+    "default",
+    "a short peak should not alert anyone",
+)
+PRESSURE_END_PERCENT: Final = _group.add(
+    "usage below which disk or memory pressure ends", 87, "%", "default", "avoids flapping"
+)
 PRESSURE_END_MS: Final = _group.add(
-    "how long the lower usage must last", 10_000, "ms", "default", "a repair shows soon"
+    "duration of low usage before disk or memory pressure ends",
+    10_000,
+    "ms",
+    "default",
+    "the status should reflect a fix quickly",
 )
-PRESSURE_CONSUMERS: Final = _group.add("consumers named for the pressure", 4, "count", "limit", "they fit in a line")
+PRESSURE_CONSUMERS: Final = _group.add(
+    "largest consumers named in a report of disk or memory pressure", 4, "count", "limit", "they fit in a line"
+)
 PRESSURE_FILES: Final = _group.add(
-    "files examined to find them", 500_000, "count", "limit", "a few seconds of CPU time"
+    "files examined to find the largest consumers of a disk", 500_000, "count", "limit", "a few seconds of CPU time"
 )
-RPC_TIMEOUT_MS: Final = _group.add("unary call", 10_000, "ms", "default", "allows for a sync on a slow disk")
+RPC_TIMEOUT_MS: Final = _group.add(
+    "timeout for a unary gRPC call", 10_000, "ms", "default", "allows for a sync on a slow disk"
+)
 AGENT_ATTACH_WAIT_MS: Final = _group.add(
-    "wait for nodes after an election", 15_000, "ms", "default", "an agent needs 12.5 s to leave a frozen leader"
+    "wait for nodes to reconnect after an election",
+    15_000,
+    "ms",
+    "default",
+    "an agent needs 12.5 s to leave a frozen leader",
 )
 LEADER_WAIT_MS: Final = _group.add(
     "wait for a leader", 5_000, "ms", "default", "longer than an election; then the call fails"
 )
 MANAGER_PROBE_TIMEOUT_MS: Final = _group.add(
-    "probe of another manager", 2000, "ms", "limit", "`cluster info` must work without a quorum"
+    "timeout for probing another manager", 2000, "ms", "limit", "`cluster info` must work without a quorum"
 )
-NODE_CALL_TIMEOUT_MS: Final = _group.add("call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout")
-USAGE_FINE_STEP_MS: Final = _group.add("step of recent usage", 10_000, "ms", "default", "how often a node samples")
-USAGE_FINE_KEPT_MS: Final = _group.add("history of recent usage", 3_600_000, "ms", "limit", "4 kB for each task")
+NODE_CALL_TIMEOUT_MS: Final = _group.add(
+    "timeout for a call to a node", 5_000, "ms", "default", "Swarm's dispatcher timeout"
+)
+USAGE_FINE_STEP_MS: Final = _group.add(
+    "resolution of recent resource usage", 10_000, "ms", "default", "how often a node samples"
+)
+USAGE_FINE_KEPT_MS: Final = _group.add(
+    "retention of recent resource usage", 3_600_000, "ms", "limit", "4 kB for each task"
+)
 USAGE_COARSE_STEP_MS: Final = _group.add(
-    "step of older usage", 300_000, "ms", "default", "also how often a node saves its history"
+    "resolution of older resource usage", 300_000, "ms", "default", "also how often a node saves its history"
 )
-USAGE_COARSE_KEPT_MS: Final = _group.add("history of older usage", 86_400_000, "ms", "limit", "covers last night")
+USAGE_COARSE_KEPT_MS: Final = _group.add(
+    "retention of older resource usage", 86_400_000, "ms", "limit", "covers last night"
+)
 USAGE_FINISHED_SERIES: Final = _group.add(
     "finished tasks and services in a node's history of usage", 500, "count", "limit", "at most 4 MB"
 )
-USAGE_STEPS: Final = _group.add("steps in a request for usage", 360, "count", "limit", "an hour in full detail")
-MIGRATION_TIMEOUT_MS: Final = _group.add("`orch cluster migrate`", 600_000, "ms", "limit", "covers all of its steps")
+USAGE_STEPS: Final = _group.add(
+    "data points in a query for resource usage", 360, "count", "limit", "an hour at full resolution"
+)
+MIGRATION_TIMEOUT_MS: Final = _group.add(
+    "timeout for `orch cluster migrate`", 600_000, "ms", "limit", "covers all of its steps"
+)
 MIGRATION_STEP_TIMEOUT_MS: Final = _group.add(
-    "step of a migration", 60_000, "ms", "limit", "a manager may have to write the whole state"
+    "timeout for one step of `orch cluster migrate`",
+    60_000,
+    "ms",
+    "limit",
+    "a manager may have to write the whole state",
 )
 CLIENT_PROBE_INTERVAL_MS: Final = _group.add(
     "silence before `orch` probes its manager", 500, "ms", "default", "a probe is one empty read"
 )
 CLIENT_PROBE_TIMEOUT_MS: Final = _group.add(
-    "probe of a manager by `orch`", 1_500, "ms", "default", "two missed probes outlast an election"
+    "timeout when `orch` probes its manager", 1_500, "ms", "default", "two missed probes outlast an election"
 )
 CLIENT_RECONNECT_MS: Final = _group.add(
     "time that `orch` spends reconnecting", 30_000, "ms", "default", "enough for a manager to restart"
 )
 TRANSFER_PROGRESS_MS: Final = _group.add(
-    "interval of image transfer progress", 250, "ms", "default", "looks continuous on a terminal"
+    "interval between progress reports of an image transfer", 250, "ms", "default", "looks continuous on a terminal"
 )
 DISK_CALL_TIMEOUT_MS: Final = _group.add(
-    "call that scans a node's disk", 60_000, "ms", "default", "allows for millions of files"
+    "timeout for a call that scans a node's disk", 60_000, "ms", "default", "allows for millions of files"
 )
 WATCH_QUEUE_EVENTS: Final = _group.add(
-    "events queued for a slow watcher", 10_000, "count", "limit", "beyond this, it must restart its watch"
+    "events queued for a slow watcher", 10_000, "count", "limit", "beyond this, the watcher must restart its watch"
 )
 RECONCILE_INTERVAL_MS: Final = _group.add(
-    "reconciliation of kernel state", 30_000, "ms", "default", "drift is repaired within half a minute"
+    "interval between reconciliations of kernel state",
+    30_000,
+    "ms",
+    "default",
+    "drift is repaired within half a minute",
 )
 MANAGER_PORT: Final = _group.add("manager port", 2377, "port", "default", "as in Swarm")
 JOIN_PORT_OFFSET: Final = _group.add(
@@ -216,33 +314,49 @@ JOIN_PORT_OFFSET: Final = _group.add(
     "default",
     "joining nodes have no certificate yet, and the manager port requires one",
 )
-NODE_METRICS_PORT: Final = _group.add("metrics of a node", 9323, "port", "default", "Docker's engine port")
-MANAGER_METRICS_PORT: Final = _group.add("metrics of a manager", 9324, "port", "default", "next to the node's port")
+NODE_METRICS_PORT: Final = _group.add("metrics port of a node", 9323, "port", "default", "as in Docker Engine")
+MANAGER_METRICS_PORT: Final = _group.add(
+    "metrics port of a manager", 9324, "port", "default", "next to the node's metrics port"
+)
 
 BACKUP_TARGET_ANSWER_MS: Final = _group.add(
-    "first answer of a backup target", 20_000, "ms", "limit", "restic itself would try for up to 15 minutes"
+    "timeout for a backup target's first response",
+    20_000,
+    "ms",
+    "limit",
+    "restic itself would try for up to 15 minutes",
 )
 BACKUP_TARGET_STALL_MS: Final = _group.add(
-    "restic without progress", 600_000, "ms", "limit", "a later restic repeats a stuck request after five minutes"
+    "time that restic may run without progress",
+    600_000,
+    "ms",
+    "limit",
+    "newer versions of restic retry a stuck request after five minutes",
 )
 BACKUP_LOCK_WAIT_MS: Final = _group.add(
-    "wait before another node's lock on a repository is removed",
+    "wait before another node's lock on a backup repository is removed",
     60_000,
     "ms",
     "default",
-    "a node that is cut off has ended its restic by then",
+    "a disconnected node has stopped its restic process by then",
 )
 BACKUP_BYTES: Final = _group.add("largest backup", 2 * 1024 * MIB, "bytes", "limit", "the state is held in memory")
 
 _group = SettingGroup("Consensus")
 SNAPSHOT_INTERVAL_BYTES: Final = _group.add(
-    "log between snapshots", 16 * MIB, "bytes", "default", "a restart replays the starts of at most 25,000 tasks"
+    "size of the Raft log between snapshots",
+    16 * MIB,
+    "bytes",
+    "default",
+    "a restart replays the starts of at most 25,000 tasks",
 )
-SNAPSHOT_INTERVAL_ENTRIES: Final = _group.add("entries between snapshots", 10_000, "count", "default", "as in Swarm")
+SNAPSHOT_INTERVAL_ENTRIES: Final = _group.add(
+    "Raft log entries between snapshots", 10_000, "count", "default", "as in Swarm"
+)
 KEEP_ENTRIES: Final = _group.add(
-    "entries kept behind a snapshot", 500, "count", "default", "as in Swarm, for slow followers"
+    "Raft log entries kept from before a snapshot", 500, "count", "default", "as in Swarm, for slow followers"
 )
-RAFT_HEARTBEAT_MS: Final = _group.add("heartbeat of the leader", 100, "ms", "default", "as in etcd")
+RAFT_HEARTBEAT_MS: Final = _group.add("heartbeat period of the Raft leader", 100, "ms", "default", "as in etcd")
 RAFT_ELECTION_MS: Final = _group.add(
     "minimum election timeout",
     800,
@@ -250,9 +364,9 @@ RAFT_ELECTION_MS: Final = _group.add(
     "default",
     "randomised up to twice this, which elects a new leader within 2 s",
 )
-RAFT_CHUNK_BYTES: Final = _group.add("snapshot chunk", MIB, "bytes", "limit", "below gRPC's limit")
+RAFT_CHUNK_BYTES: Final = _group.add("size of a Raft snapshot chunk", MIB, "bytes", "limit", "below gRPC's limit")
 RAFT_CHUNK_TIMEOUT_MS: Final = _group.add(
-    "snapshot chunk timeout", 10_000, "ms", "default", "a slower receiver counts as unreachable"
+    "timeout for sending a Raft snapshot chunk", 10_000, "ms", "default", "a slower manager counts as unreachable"
 )
 RAFT_QUEUE_MESSAGES: Final = _group.add(
     "messages queued for one manager", 4096, "count", "limit", "as in Swarm; the excess is dropped and resent"
@@ -264,7 +378,7 @@ ETCD_LEASE_MS: Final = _group.add(
 )
 ETCD_ENDPOINTS: Final = _group.add("endpoints of etcd", 9, "count", "limit", "etcd recommends at most 7 members")
 PROPOSAL_TIMEOUT_MS: Final = _group.add(
-    "proposal",
+    "timeout for committing a write",
     10_000,
     "ms",
     "default",
@@ -274,7 +388,7 @@ DATASTORE_SPACE_WARNING_PERCENT: Final = _group.add(
     "percentage of etcd's quota that causes a warning", 80, "count", "default", "a full etcd refuses all changes"
 )
 DATASTORE_SLOW_MS: Final = _group.add(
-    "read from etcd that counts as slow", 100, "ms", "default", "etcd's own threshold for a slow request"
+    "latency at which a read from etcd counts as slow", 100, "ms", "default", "etcd's own threshold for a slow request"
 )
 DATASTORE_CERTIFICATE_WARNING_MS: Final = _group.add(
     "warning before etcd's client certificate expires", 864_000_000, "ms", "default", "time to issue a new one"
@@ -285,116 +399,216 @@ NOTIFY_ANNOUNCE_MS: Final = _group.add(
     "how long a problem lasts before it is announced", 40_000, "ms", "default", "a dead node is reported in a minute"
 )
 NOTIFY_RUN_TROUBLE_MS: Final = _group.add(
-    "how long a failed or missed run counts at least", 120_000, "ms", "default", "a new leader still announces it"
+    "shortest time for which a job's failed or missed run counts as a problem",
+    120_000,
+    "ms",
+    "default",
+    "long enough to be announced even after a change of leader",
 )
 NOTIFY_CLEAR_MS: Final = _group.add(
-    "how long it stays away before it is cleared", 60_000, "ms", "default", "a short recovery is not reported"
+    "how long a problem must be absent before it is cleared",
+    60_000,
+    "ms",
+    "default",
+    "a short recovery is not reported",
 )
 NOTIFY_GATHER_MS: Final = _group.add(
-    "how much earlier a problem joins another one's message", 30_000, "ms", "default", "nodes are found down in turn"
+    "how much earlier a problem may be announced or cleared to share a message with another",
+    30_000,
+    "ms",
+    "default",
+    "nodes that fail together are detected one after another",
 )
 NOTIFY_STRAGGLER_MS: Final = _group.add(
-    "wait for the other problems of a message to clear", 300_000, "ms", "default", "tasks start after their node"
+    "wait for related problems to clear, so that one message reports them all",
+    300_000,
+    "ms",
+    "default",
+    "tasks recover later than their node",
 )
 NOTIFY_FLAPPING_COUNT: Final = _group.add(
-    "announcements of a problem that count as flapping", 3, "count", "default", "twice can be chance"
+    "announcements of a problem that count as flapping", 3, "count", "default", "two may be a coincidence"
 )
 NOTIFY_FLAPPING_WINDOW_MS: Final = _group.add(
-    "window of those announcements", 3_600_000, "ms", "default", "a daily problem is reported daily"
+    "period in which announcements count towards flapping",
+    3_600_000,
+    "ms",
+    "default",
+    "a daily problem is reported daily",
 )
 NOTIFY_FLAPPING_CLEAR_MS: Final = _group.add(
-    "how long a flapping problem stays away before it is cleared", 900_000, "ms", "default", "bounds the messages"
+    "how long a flapping problem must be absent before it is cleared",
+    900_000,
+    "ms",
+    "default",
+    "limits the number of messages",
 )
-NOTIFY_ANSWER_TIMEOUT_MS: Final = _group.add("wait for a webhook's answer", 15_000, "ms", "limit", "most take a second")
+NOTIFY_ANSWER_TIMEOUT_MS: Final = _group.add(
+    "timeout for a webhook's response", 15_000, "ms", "limit", "most webhooks respond within a second"
+)
 NOTIFY_SEND_TIMEOUT_MS: Final = _group.add(
-    "one attempt to deliver", 90_000, "ms", "limit", "the sending process starts slowly on an overloaded host"
+    "timeout for one attempt to deliver a message",
+    90_000,
+    "ms",
+    "limit",
+    "the sending process starts slowly on an overloaded host",
 )
-NOTIFY_RETRY_MS: Final = _group.add("retries of a message", 3_600_000, "ms", "limit", "outlasts most outages")
+NOTIFY_RETRY_MS: Final = _group.add(
+    "how long the delivery of a message is retried", 3_600_000, "ms", "limit", "outlasts most outages"
+)
 NOTIFY_RETRY_DELAY_MS: Final = _group.add(
-    "longest delay between retries", 120_000, "ms", "default", "the delay starts at 5 s and doubles"
+    "longest delay between attempts to deliver a message",
+    120_000,
+    "ms",
+    "default",
+    "the delay starts at 5 s and doubles",
 )
 NOTIFY_OUTBOX_MESSAGES: Final = _group.add("undelivered messages", 50, "count", "limit", "the oldest are dropped")
-NOTIFY_RECEIVERS: Final = _group.add("receivers", 16, "count", "limit", "each needs a process to send")
+NOTIFY_RECEIVERS: Final = _group.add(
+    "receivers of notifications", 16, "count", "limit", "sending to each receiver takes a process"
+)
 NOTIFY_HEARTBEAT_MS: Final = _group.add(
-    "heartbeat URL", 60_000, "ms", "default", "the shortest period of most monitors"
+    "interval between requests to a heartbeat URL",
+    60_000,
+    "ms",
+    "default",
+    "the shortest period that most monitoring services support",
 )
 
 _group = SettingGroup("Schedules and retention of backups")
 BACKUP_KEEP_LAST: Final = _group.add(
-    "newest backups kept", 5, "count", "default", "a manual one does not displace the one before"
+    "newest backups kept", 5, "count", "default", "a manual backup does not displace the previous backup"
 )
 BACKUP_KEEP_HOURLY: Final = _group.add("hourly backups kept", 24, "count", "default", "a day")
 BACKUP_KEEP_DAILY: Final = _group.add("daily backups kept", 7, "count", "default", "a week")
 BACKUP_KEEP_WEEKLY: Final = _group.add("weekly backups kept", 4, "count", "default", "a month")
 BACKUP_KEEP_MONTHLY: Final = _group.add("monthly backups kept", 6, "count", "default", "half a year")
 BACKUP_PRUNE_MS: Final = _group.add(
-    "time between two prunes of a repository", 86_400_000, "ms", "limit", "each rewrites data"
+    "time between two prunes of a repository", 86_400_000, "ms", "limit", "each prune rewrites data"
 )
 BACKUP_DELAY_MS: Final = _group.add(
-    "delay before a new volume or a changed state is saved", 15_000, "ms", "default", "a deploy settles first"
+    "delay before a new volume or a change to the cluster's state is backed up",
+    15_000,
+    "ms",
+    "default",
+    "lets a deploy finish first",
 )
 BACKUP_STATE_INTERVAL_MS: Final = _group.add(
-    "time between two backups of a changing state", 60_000, "ms", "limit", "each reads all of it"
+    "shortest time between two backups of the cluster's state",
+    60_000,
+    "ms",
+    "limit",
+    "each backup reads the whole state",
 )
 BACKUP_RETRY_MS: Final = _group.add(
     "first retry of a failed backup", 60_000, "ms", "default", "then after 5, 25 and 125 minutes, and so on"
 )
 BACKUP_FUTURE_MS: Final = _group.add(
-    "time by which a restored backup may be ahead", 3_600_000, "ms", "limit", "a wrong clock has dated a later one"
+    "how far in the future a backup may be dated and still be chosen for a restore",
+    3_600_000,
+    "ms",
+    "limit",
+    "a later date must come from a wrong clock",
 )
 BACKUPS_AT_ONCE: Final = _group.add(
-    "nodes that save volumes at once", 4, "count", "limit", "they share the target's bandwidth"
+    "nodes that back up volumes at once", 4, "count", "limit", "they share the target's bandwidth"
 )
 BACKUP_PERMIT_MS: Final = _group.add(
-    "time for which a backup delays other nodes or the state", 600_000, "ms", "limit", "it then continues beside them"
+    "longest time that one backup delays those of other nodes or of the cluster's state",
+    600_000,
+    "ms",
+    "limit",
+    "after that, the backups run concurrently",
 )
 BACKUP_STALL_MS: Final = _group.add(
-    "step of a backup without progress", 3_600_000, "ms", "limit", "listing millions of files shows none"
+    "time that a step of a backup may run without progress",
+    3_600_000,
+    "ms",
+    "limit",
+    "listing millions of files reports no progress",
 )
 BACKUP_SILENCE_MS: Final = _group.add(
-    "silence after which a target's other cluster counts as gone", 5_400_000, "ms", "limit", "it saves its state hourly"
+    "time without writes after which another cluster that used a backup target counts as gone",
+    5_400_000,
+    "ms",
+    "limit",
+    "a running cluster backs up its state hourly",
 )
 BACKUP_GROUP_VOLUMES: Final = _group.add(
-    "volumes that are saved together", 100, "count", "limit", "each of their backups lists them all"
+    "volumes that are backed up together", 100, "count", "limit", "each volume's backup lists all volumes of the group"
 )
 BACKUP_COMMANDS: Final = _group.add(
-    "backup commands in progress", 16, "count", "limit", "they continue without their clients"
+    "backup commands in progress", 16, "count", "limit", "a command keeps running after its client disconnects"
 )
 BACKUP_KEY_LENGTH: Final = _group.add(
-    "characters that your own recovery key needs", 16, "count", "limit", "it protects the key of the root CA"
+    "minimum length of a recovery key that you choose",
+    16,
+    "count",
+    "limit",
+    "the recovery key protects the key of the root CA",
 )
 
 _group = SettingGroup("Standbys")
 STANDBY_RETRY_MS: Final = _group.add(
-    "first retry of a failed snapshot", 10_000, "ms", "default", "it doubles, up to the volume's period"
+    "first retry of a failed snapshot", 10_000, "ms", "default", "the delay doubles, up to the volume's snapshot period"
 )
 STANDBY_REPLACE_MS: Final = _group.add(
-    "failures after which a standby is replaced", 300_000, "ms", "default", "a reboot must not cost a full copy"
+    "how long a standby may keep failing before it is replaced",
+    300_000,
+    "ms",
+    "default",
+    "a reboot must not cost a full copy",
 )
 STANDBY_SENDS_PER_NODE: Final = _group.add(
-    "snapshots that a node sends to another at once",
+    "snapshots that a node sends to one other node at once",
     2,
     "count",
     "limit",
-    "and as many first copies; in all, it sends one more and receives twice as many",
+    "across all nodes, it sends up to 3 and receives up to 4; initial full copies are counted separately",
 )
 STANDBY_SENDS: Final = _group.add(
-    "snapshots that the leader relays at once", 8, "count", "limit", "and as many first copies, which take longer"
+    "snapshots that the leader relays at once",
+    8,
+    "count",
+    "limit",
+    "initial full copies take longer, and have a separate limit of the same size",
 )
 SNAPSHOT_DELETION_MS: Final = _group.add(
-    "deletion of a volume's old snapshots on a node", 30_000, "ms", "limit", "the next snapshot waits for it"
+    "timeout for deleting a volume's old snapshots on a node",
+    30_000,
+    "ms",
+    "limit",
+    "the next snapshot waits for the deletion",
 )
 
 _group = SettingGroup("Automatic failover")
-LEASE_MS: Final = _group.add("lease of a volume", 60_000, "ms", "default", "outlasts an election and a slow reconnect")
+LEASE_MS: Final = _group.add(
+    "duration of a volume's lease", 60_000, "ms", "default", "outlasts an election and a slow reconnect"
+)
 LEASE_MARGIN_MS: Final = _group.add(
-    "wait after a lease has ended", 15_000, "ms", "default", "covers unequal clocks, and packets on their way"
+    "wait between the end of a lease and a failover",
+    15_000,
+    "ms",
+    "default",
+    "allows for clock drift and for packets in flight",
 )
-LEASE_RENEWALS: Final = _group.add("renewals during one lease", 12, "count", "default", "whatever the heartbeat is")
+LEASE_RENEWALS: Final = _group.add(
+    "renewals during one lease", 12, "count", "default", "independent of the heartbeat period"
+)
 LEASE_PAUSE_WAIT_MS: Final = _group.add(
-    "wait for fences to be lifted", 10_000, "ms", "limit", "before orchd restarts or the managers migrate"
+    "wait for the fencing of tasks to be turned off",
+    10_000,
+    "ms",
+    "limit",
+    "applies before `orchd` restarts or the managers migrate to another datastore",
 )
-FAILOVER_MANAGERS: Final = _group.add("managers that failover needs", 3, "count", "limit", "fewer cannot lose one")
+FAILOVER_MANAGERS: Final = _group.add(
+    "managers that failover needs", 3, "count", "limit", "with fewer, losing one manager loses the quorum"
+)
 FAILOVER_LOSS_ALLOWANCE_MS: Final = _group.add(
-    "least difference of max_loss and standby", 120_000, "ms", "limit", "the lease, an election and a transfer"
+    "smallest amount by which max_loss must exceed the standby period",
+    120_000,
+    "ms",
+    "limit",
+    "covers the lease, an election and a transfer",
 )

@@ -5,82 +5,156 @@ from typing import Final
 from orch_proto.defaults.table import MIB, SettingGroup
 
 _group = SettingGroup("Routes and certificates")
-HTTP_PORT: Final = _group.add("port for HTTP", 80, "count", "default", "HTTP-01 challenges use no other")
-HTTPS_PORT: Final = _group.add("port for HTTPS", 443, "count", "default", "the one that browsers use")
+HTTP_PORT: Final = _group.add(
+    "port for HTTP", 80, "count", "default", "ACME's HTTP-01 challenges work only on this port"
+)
+HTTPS_PORT: Final = _group.add("port for HTTPS", 443, "count", "default", "the port that browsers use")
 TRAFFIC_RATE_WINDOW_MS: Final = _group.add(
-    "period over which request rates are averaged", 30_000, "ms", "default", "several reports of each node"
+    "period over which request rates are averaged", 30_000, "ms", "default", "spans several reports from each node"
 )
 REVISION_METRICS_KEPT_MS: Final = _group.add(
     "time for which a revision's metrics outlive its tasks", 60_000, "ms", "default", "for a last scrape"
 )
 ACCESS_LOG_FILE_BYTES: Final = _group.add(
-    "file of the access log", 50 * MIB, "bytes", "limit", "a node keeps two, with about 200,000 requests each"
+    "size of an access log file", 50 * MIB, "bytes", "limit", "a node keeps two, with about 200,000 requests each"
 )
 TRAFFIC_REPORT_ITEMS: Final = _group.add(
     "counters in a node's report of requests", 4096, "count", "limit", "the rest follows in the next report"
 )
 ROUTE_FAILING_PERCENT: Final = _group.add(
-    "percentage of errors at which a route is failing", 10, "count", "default", "it recovers below half of that"
+    "percentage of errors at which a route is failing",
+    10,
+    "count",
+    "default",
+    "the route recovers below half of this percentage",
 )
 ROUTE_CRITICAL_PERCENT: Final = _group.add(
-    "percentage at which that is critical", 50, "count", "default", "hardly a visit succeeds"
+    "percentage of errors at which a failing route is critical",
+    50,
+    "count",
+    "default",
+    "at this rate, hardly any visit to a site succeeds",
 )
 ROUTE_FAILING_ERRORS: Final = _group.add(
-    "fewest errors of a failing route", 5, "count", "default", "fewer can be chance"
+    "minimum number of errors for a route to count as failing",
+    5,
+    "count",
+    "default",
+    "fewer errors may be a coincidence",
 )
 ROUTE_FAILING_MS: Final = _group.add(
-    "time for which a route's errors must continue", 30_000, "ms", "default", "a burst is not a problem"
+    "how long errors must continue for a route to count as failing", 30_000, "ms", "default", "a burst is not a problem"
 )
 ROUTE_SILENCE_MS: Final = _group.add(
-    "time for which a route stays failing without requests", 3_600_000, "ms", "default", "silence is not recovery"
+    "time for which a route stays failing without requests",
+    3_600_000,
+    "ms",
+    "default",
+    "a lack of requests does not show that the route has recovered",
 )
 ROUTE_HANG_MS: Final = _group.add(
-    "time without any answer after which a task hangs", 20_000, "ms", "default", "if a client has given up"
+    "time without any response after which a task counts as hung, if a client has given up",
+    20_000,
+    "ms",
+    "default",
+    "an abandoned request suggests that the delay is not intended",
 )
 ROUTE_PATIENT_HANG_MS: Final = _group.add(
-    "that time while all clients still wait", 120_000, "ms", "default", "long polls are shorter"
+    "time without any response after which a task counts as hung, if all clients are still waiting",
+    120_000,
+    "ms",
+    "default",
+    "long polls are shorter; an h2c task gets this long even after a client has given up",
 )
 ANALYSIS_ERRORS: Final = _group.add(
-    "fewest errors that fail a release", 10, "count", "default", "a start may cost a few"
+    "minimum number of errors for error-rate analysis to fail a new revision",
+    10,
+    "count",
+    "default",
+    "starting a task may cause a few errors",
 )
 ANALYSIS_STABLE_REQUESTS: Final = _group.add(
-    "fewest requests of the stable revision to compare with", 5, "count", "default", "fewer say nothing"
+    "minimum number of requests to the stable revision for a baseline error rate",
+    5,
+    "count",
+    "default",
+    "fewer requests give no meaningful rate",
 )
 ANALYSIS_MARGIN_PERCENT: Final = _group.add(
-    "percentage of further errors that a release may have", 5, "count", "default", "only a clear failure is acted on"
+    "percentage points by which a new revision's error rate may exceed the stable revision's",
+    5,
+    "count",
+    "default",
+    "only a clear failure is acted on",
 )
 ANALYSIS_RECENT_MS: Final = _group.add(
-    "period of a release's recent requests", 60_000, "ms", "default", "a late failure shows soon"
+    "window for a new revision's recent error rate",
+    60_000,
+    "ms",
+    "default",
+    "a failure that begins late in a rollout is noticed quickly",
 )
 ANALYSIS_BASELINE_MS: Final = _group.add(
-    "period of the stable revision's last requests", 180_000, "ms", "default", "time without requests is left out"
+    "window for the stable revision's baseline error rate",
+    180_000,
+    "ms",
+    "default",
+    "time without requests is left out",
 )
 ANALYSIS_REPORT_PERIODS: Final = _group.add(
-    "heartbeats for which an update awaits reports of requests", 2, "count", "limit", "a silent node cannot block it"
+    "heartbeat periods for which a rollout waits for the nodes' request counts",
+    2,
+    "count",
+    "limit",
+    "an unresponsive node cannot block the rollout",
 )
 PROMOTION_REQUESTS: Final = _group.add(
-    "fewest requests for canary.promote_after", 20, "count", "default", "an untried canary has not done well"
+    "minimum number of requests for canary.promote_after",
+    20,
+    "count",
+    "default",
+    "a canary without traffic has proved nothing",
 )
 OWN_CERTIFICATE_WARNING_MS: Final = _group.add(
     "warning before your own certificate expires", 14 * 86_400_000, "ms", "default", "at most a third of its lifetime"
 )
 SERVICE_ROUTES: Final = _group.add("routes per service", 256, "count", "limit", "they are sent to nodes together")
-BASIC_AUTH_PASSWORDS: Final = _group.add("passwords of a host", 256, "count", "limit", "each is an entry in the proxy")
+BASIC_AUTH_PASSWORDS: Final = _group.add(
+    "basic_auth passwords of a host", 256, "count", "limit", "each is an entry in the proxy"
+)
 BASIC_AUTH_LINES: Final = _group.add(
-    "lines of a secret with passwords", 1024, "count", "limit", "the leader reads all of them during a deploy"
+    "lines in a secret with basic_auth passwords",
+    1024,
+    "count",
+    "limit",
+    "the leader reads all of them during a deploy",
 )
 ACCESS_RULES_BYTES: Final = _group.add(
-    "access rules of a service", MIB, "bytes", "limit", "they are sent together; a password takes 34 for each host"
+    "size of a service's access rules",
+    MIB,
+    "bytes",
+    "limit",
+    "they are sent to nodes together; a password takes 34 bytes for each host",
 )
-BASIC_AUTH_LINE_BYTES: Final = _group.add("a name and its password", 512, "bytes", "limit", "they travel in a header")
+BASIC_AUTH_LINE_BYTES: Final = _group.add(
+    "size of a basic_auth user name and password", 512, "bytes", "limit", "both are sent in one HTTP header"
+)
 ROUTE_QUEUE_TIMEOUT_MS: Final = _group.add(
     "time for which a request waits for a task", 30_000, "ms", "limit", "then it gets 503"
 )
 PEER_LOST_MS: Final = _group.add(
-    "silence of a node after which open requests to it end", 30_000, "ms", "limit", "a late reply to a ping counts"
+    "time that a node is unresponsive before open requests to it are ended",
+    30_000,
+    "ms",
+    "limit",
+    "even a late reply to a ping counts as a response",
 )
 ROUTE_LAST_RESPONSE_MS: Final = _group.add(
-    "time for which a request outlives its task", 120_000, "ms", "limit", "a slow client may still be reading"
+    "time that a request may stay open after its task has exited",
+    120_000,
+    "ms",
+    "limit",
+    "a slow client may still be reading",
 )
 FORWARD_AUTH_TIMEOUT_MS: Final = _group.add(
     "time for a forward-auth service's task to answer", 5000, "ms", "limit", "then the request gets 503"
@@ -88,7 +162,11 @@ FORWARD_AUTH_TIMEOUT_MS: Final = _group.add(
 IDLE_AFTER_MIN_MS: Final = _group.add("shortest x-orch.idle_after", 1000, "ms", "limit", "HAProxy counts in seconds")
 AUTOSCALE_INTERVAL_MS: Final = _group.add("time between autoscaling decisions", 5000, "ms", "default", "one heartbeat")
 AUTOSCALE_WARM_UP_MS: Final = _group.add(
-    "time until a new task's CPU usage counts", 30_000, "ms", "default", "or its start_period, if that is longer"
+    "time until a new task's CPU usage counts",
+    30_000,
+    "ms",
+    "default",
+    "the task's start_period applies if it is longer",
 )
 AUTOSCALE_TOLERANCE_PERCENT: Final = _group.add(
     "x-orch.autoscale.tolerance in per cent", 10, "count", "default", "as in Kubernetes"
@@ -97,72 +175,124 @@ AUTOSCALE_SCALE_DOWN_DELAY_MS: Final = _group.add(
     "x-orch.autoscale.scale_down_delay", 300_000, "ms", "default", "as in Kubernetes"
 )
 OWN_CERTIFICATE_BYTES: Final = _group.add(
-    "chain and key of a route's own certificate", 15_000, "bytes", "limit", "HAProxy takes them in one command"
+    "size of the chain and key of a route's own certificate",
+    15_000,
+    "bytes",
+    "limit",
+    "HAProxy must receive both in one command",
 )
 ACME_DIRECTORY: Final = _group.add_text(
     "ACME directory", "https://acme-v02.api.letsencrypt.org/directory", "Let's Encrypt; a playground has `off`"
 )
 LOCAL_CERTIFICATE_LIFETIME_MS: Final = _group.add(
-    "lifetime of the local CA's certificates", 7_776_000_000, "ms", "default", "macOS rejects much longer ones"
+    "lifetime of the local CA's certificates", 7_776_000_000, "ms", "default", "macOS rejects much longer lifetimes"
 )
-ACME_ORDERS_AT_ONCE: Final = _group.add("concurrent orders", 4, "count", "limit", "each is a process of about 50 MiB")
-ACME_ORDER_TIMEOUT_MS: Final = _group.add("duration of an order", 120_000, "ms", "limit", "it usually takes seconds")
+ACME_ORDERS_AT_ONCE: Final = _group.add(
+    "concurrent ACME orders", 4, "count", "limit", "each is a process of about 50 MiB"
+)
+ACME_ORDER_TIMEOUT_MS: Final = _group.add(
+    "timeout for an ACME order", 120_000, "ms", "limit", "it usually takes seconds"
+)
 ACME_NODE_WAIT_MS: Final = _group.add(
-    "time for which an order waits for the nodes", 15_000, "ms", "limit", "a renewal waits a third of it"
+    "time that an ACME order waits for the ingress nodes", 15_000, "ms", "limit", "a renewal waits a third as long"
 )
 ACME_FAILED_VALIDATIONS: Final = _group.add(
-    "failed validations per host and hour", 4, "count", "limit", "the default CA allows 5"
+    "failed ACME validations per host and hour", 4, "count", "limit", "the default CA allows 5"
 )
 ACME_VALIDATION_RETRY_MS: Final = _group.add(
-    "delay after a failed validation", 900_000, "ms", "default", "it doubles; a deploy retries at once"
+    "retry delay after a failed ACME validation",
+    900_000,
+    "ms",
+    "default",
+    "doubles each time; a deploy retries at once",
 )
-ACME_RETRY_MS: Final = _group.add("delay after another failure of an order", 15_000, "ms", "default", "it doubles")
+ACME_RETRY_MS: Final = _group.add(
+    "retry delay after an ACME order fails for a reason other than validation",
+    15_000,
+    "ms",
+    "default",
+    "doubles each time",
+)
 ACME_LONGEST_RETRY_MS: Final = _group.add(
-    "longest delay between orders", 21_600_000, "ms", "limit", "CAs block names that fail all day for months"
+    "longest retry delay for an ACME order",
+    21_600_000,
+    "ms",
+    "limit",
+    "CAs block a name whose orders keep failing for months",
 )
 ACME_KEPT_CERTIFICATES: Final = _group.add(
-    "certificates kept for hosts without a route", 1000, "count", "limit", "further ones are deleted with their route"
+    "certificates kept for hosts without a route",
+    1000,
+    "count",
+    "limit",
+    "further certificates are deleted with their route",
 )
 ACME_NEW_ORDERS: Final = _group.add(
-    "new orders per team in 3 hours", 100, "count", "limit", "the default CA allows the whole cluster 300"
+    "new ACME orders per team in 3 hours", 100, "count", "limit", "the default CA allows 300 for the whole cluster"
 )
 DNS_ZONES: Final = _group.add("DNS zones", 100, "count", "limit", "they are stored together")
 DNS_ZONES_BYTES: Final = _group.add(
     "credentials of all DNS zones", MIB // 4, "bytes", "limit", "they are stored together"
 )
 DNS_ORDERS_AT_ONCE: Final = _group.add(
-    "concurrent orders through DNS", 32, "count", "limit", "they mostly wait, and share 4 more processes"
+    "concurrent ACME orders with DNS challenges",
+    32,
+    "count",
+    "limit",
+    "these orders mostly wait, and share 4 additional processes",
 )
 DNS_ZONE_ORDERS_AT_ONCE: Final = _group.add(
-    "concurrent orders in one DNS zone", 8, "count", "limit", "a slow zone leaves room for others"
+    "concurrent ACME orders in one DNS zone", 8, "count", "limit", "a slow zone must leave room for other zones"
 )
 DNS_SIGN_IN_TIMEOUT_MS: Final = _group.add(
-    "time to check a DNS zone's credentials", 20_000, "ms", "limit", "the command waits for it"
+    "time to check a DNS zone's credentials", 20_000, "ms", "limit", "the user's command waits for the check"
 )
 DNS_STEP_TIMEOUT_MS: Final = _group.add(
-    "time for a DNS provider to change a record", 120_000, "ms", "limit", "some wait for their own queue"
+    "time for a DNS provider to change a record", 120_000, "ms", "limit", "some providers queue changes"
 )
 DNS_PROPAGATION_MS: Final = _group.add(
-    "time for a record to reach the name servers", 900_000, "ms", "limit", "most providers need under a minute"
+    "time for a DNS challenge's record to reach the name servers",
+    900_000,
+    "ms",
+    "limit",
+    "most providers need under a minute",
 )
 DNS_RESOLVER_WAIT_MS: Final = _group.add(
-    "wait for a record if only a resolver answers", 120_000, "ms", "limit", "it may have cached its absence"
+    "wait for a DNS challenge's record if only a recursive resolver can be queried",
+    120_000,
+    "ms",
+    "limit",
+    "the resolver may have cached that the record does not exist",
 )
 DNS_ORDER_TIMEOUT_MS: Final = _group.add(
-    "duration of an order through DNS", 1_500_000, "ms", "limit", "all its steps and waits"
+    "timeout for an ACME order with a DNS challenge", 1_500_000, "ms", "limit", "covers all its steps and waits"
 )
 DNS_RECORD_KEPT_MS: Final = _group.add(
-    "time for which deleting a challenge's record is retried", 86_400_000, "ms", "limit", "then the log names it"
+    "how long the deletion of a DNS challenge's record is retried",
+    86_400_000,
+    "ms",
+    "limit",
+    "after that, the remaining record is logged",
 )
 DNS_RECORDS_KEPT: Final = _group.add(
-    "records of challenges that await deletion", 256, "count", "limit", "older ones stay in their zones"
+    "records of DNS challenges that await deletion", 256, "count", "limit", "older records are left in their zones"
 )
-ROUTE_REDIRECTS: Final = _group.add("redirects in a row", 10, "count", "limit", "more count as a loop")
+ROUTE_REDIRECTS: Final = _group.add(
+    "length of a chain of redirects between routes", 10, "count", "limit", "a longer chain counts as a loop"
+)
 CERTIFICATE_SKEW_MS: Final = _group.add(
-    "time before a route's own certificate becomes valid", 300_000, "ms", "limit", "the issuer's clock may be ahead"
+    "how far in the future the validity of a route's own certificate may start",
+    300_000,
+    "ms",
+    "limit",
+    "the issuer's clock may be ahead",
 )
 WILDCARD_ROUTE_COPIES: Final = _group.add(
-    "routes of a wildcard times protected hosts below it", 512, "count", "limit", "each host may need a copy of each"
+    "routes of a wildcard host, multiplied by the protected hosts that it covers",
+    512,
+    "count",
+    "limit",
+    "each protected host may need a copy of each route",
 )
 TEAM_HOSTS: Final = _group.add(
     "hosts that a team may route", 50, "count", "limit", "all stacks share the CA's rate limits"
@@ -172,26 +302,54 @@ TEAM_ALLOWED_RANGES: Final = _group.add(
     "ranges in allow_ips of all hosts of a team", 2048, "count", "limit", "each is up to 8 entries in every proxy"
 )
 TEAM_SERVERS: Final = _group.add(
-    "routes times tasks of a team", 2000, "count", "limit", "each is a server in every proxy"
+    "routes of a team, multiplied by their tasks",
+    2000,
+    "count",
+    "limit",
+    "each pair of a route and a task is a server in every proxy",
 )
 PROXY_CROWD: Final = _group.add(
-    "connections and requests of one client, or queued for one route", 4000, "count", "limit", "on each ingress node"
+    "open connections and requests per client, and queued requests per route",
+    4000,
+    "count",
+    "limit",
+    "on each ingress node",
 )
 PROXY_BACKENDS: Final = _group.add(
-    "routes for which the proxy has room at first", 256, "count", "default", "it reloads to double the room"
+    "initial capacity of the proxy, in routes",
+    256,
+    "count",
+    "default",
+    "when it is full, the proxy reloads with twice the capacity",
 )
 PROXY_START_MS: Final = _group.add(
-    "time for the proxy to start or reload", 30_000, "ms", "limit", "one that does not answer is started afresh"
+    "time for the proxy to start or reload", 30_000, "ms", "limit", "a proxy that does not respond by then is restarted"
 )
 READY_NOTICE_MS: Final = _group.add(
-    "time for which a stopping node serves routes while not ready", 10_000, "ms", "default", "a few health checks"
+    "time that a stopping node keeps serving routes after it reports not ready",
+    10_000,
+    "ms",
+    "default",
+    "long enough for a few of a load balancer's health checks",
 )
 READY_CHECK_AGE_MS: Final = _group.add(
-    "age of the last readiness check for which it does so", 60_000, "ms", "default", "otherwise nobody would notice"
+    "how recent a readiness check must be for a stopping node to wait for load balancers",
+    60_000,
+    "ms",
+    "default",
+    "without recent checks, no load balancer would notice that the node is not ready",
 )
 PROXY_SILENCE_MS: Final = _group.add(
-    "silence of the proxy that is a problem", 15_000, "ms", "default", "a new one has its time to start"
+    "time that the proxy is unresponsive before a problem is reported",
+    15_000,
+    "ms",
+    "default",
+    "a starting proxy gets its start timeout instead",
 )
 PROXY_CONFIRM_MS: Final = _group.add(
-    "time for which an assignment waits for the proxy", 10_000, "ms", "limit", "a dead proxy must not stop updates"
+    "time that an agent waits for the proxy to apply an assignment",
+    10_000,
+    "ms",
+    "limit",
+    "a dead proxy must not stop updates",
 )

@@ -36,7 +36,11 @@ VNI_DOCTOR: Final = _group.add(
 )
 DATA_PATH_PORT: Final = _group.add("VXLAN port", 4789, "port", "default", "RFC 7348")
 ADDRESS_CHECK_INTERVAL_MS: Final = _group.add(
-    "retry after an address change during a join", 2_000, "ms", "default", "well within the heartbeat grace"
+    "interval between checks of a node's address while it joins or leaves",
+    2_000,
+    "ms",
+    "default",
+    "an address change is noticed well before the node counts as DOWN",
 )
 DATA_PATH_PORT_FIRST: Final = _group.add("lowest VXLAN port", 1024, "port", "limit", "as in Swarm")
 DATA_PATH_PORT_LAST: Final = _group.add("highest VXLAN port", 49_151, "port", "limit", "as in Swarm")

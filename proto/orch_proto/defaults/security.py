@@ -36,13 +36,21 @@ USER_WARNING_SHARE: Final = _group.add(
     "default",
     "6 of 30 days",
 )
-USER_WARNING_MAX_MS: Final = _group.add("longest such warning", 1_209_600_000, "ms", "limit", "outlasts a holiday")
-USER_WARNINGS: Final = _group.add("users with such a warning", 100, "count", "limit", "bounds the status")
+USER_WARNING_MAX_MS: Final = _group.add(
+    "longest warning before a user's certificate expires", 1_209_600_000, "ms", "limit", "outlasts a holiday"
+)
+USER_WARNINGS: Final = _group.add(
+    "users listed with an expiring or expired certificate", 100, "count", "limit", "limits the size of the status"
+)
 USER_CERTIFICATES: Final = _group.add(
     "valid user certificates", 1_000, "count", "limit", "the cluster stores each until it expires"
 )
 REVOCATION_CHECK_MS: Final = _group.add(
-    "interval between checks of a connected user's certificate", 1_000, "ms", "default", "ends idle streams too"
+    "interval between checks of a connected user's certificate",
+    1_000,
+    "ms",
+    "default",
+    "a revocation also ends idle streams",
 )
 CONNECTIONS: Final = _group.add("connections to a gRPC port", 8192, "count", "limit", "enforced even during a burst")
 ANONYMOUS_CONNECTIONS: Final = _group.add(
@@ -68,13 +76,13 @@ CALLS_PER_CERTIFICATE: Final = _group.add(
     "open calls of one worker or user", 1024, "count", "limit", "each exec or log stream counts as one call"
 )
 UPLOADS_PER_CERTIFICATE: Final = _group.add(
-    "requests read at once from a worker or user", 4, "count", "limit", "the others wait"
+    "requests read at once from a worker or user", 4, "count", "limit", "further requests wait"
 )
 UPLOAD_TIMEOUT_MS: Final = _group.add(
-    "time to send a request", 120_000, "ms", "limit", "the largest stack at 1.5 Mbit/s"
+    "time to send a request", 120_000, "ms", "limit", "enough for the largest stack at 1.5 Mbit/s"
 )
 SMALL_REQUEST_BYTES: Final = _group.add(
-    "request of a worker or joining node", 64 * 1024, "bytes", "limit", "a few certificates"
+    "size of a request from a worker or joining node", 64 * 1024, "bytes", "limit", "enough for a few certificates"
 )
 PEER_CALLS_PER_SECOND: Final = _group.add(
     "calls of a method per second and peer", 2, "count", "limit", "for users, only denied calls count"
@@ -86,7 +94,7 @@ NODE_WRITE_BYTES_PER_SECOND: Final = _group.add(
     "writes per second caused by a node", 256 * 1024, "bytes", "limit", "task progress is not counted"
 )
 NODE_WRITE_BURST_BYTES: Final = _group.add(
-    "burst of writes caused by a node", 32 * MIB, "bytes", "limit", "all statuses after a reconnect"
+    "burst of writes caused by a node", 32 * MIB, "bytes", "limit", "enough for all task statuses after a reconnect"
 )
 LIMIT_REPORT_INTERVAL_MS: Final = _group.add(
     "interval between audit entries about a flood", 10_000, "ms", "limit", "keeps the log readable"
@@ -98,10 +106,14 @@ TEAM_PORTS: Final = _group.add(
     "ports that a team may publish", 1024, "count", "limit", "an eighth of a node's port table"
 )
 TEAM_FIRST_PORT: Final = _group.add(
-    "lowest port of a team", 1024, "port", "default", "unprivileged; its permissions can list other ports"
+    "lowest port that a team may publish",
+    1024,
+    "port",
+    "default",
+    "the first unprivileged port; a team's permissions can list other ports",
 )
 TEAM_LAST_UDP_PORT: Final = _group.add(
-    "highest published UDP port of a team", 32_767, "port", "default", "tasks send from the ports above it"
+    "highest published UDP port of a team", 32_767, "port", "default", "higher ports are the source ports of tasks"
 )
 TEAM_LOCKED_BYTES: Final = _group.add(
     "ulimits memlock and msgqueue of a team",
@@ -121,7 +133,7 @@ TEAM_STOP_MS: Final = _group.add(
     3_600_000,
     "ms",
     "limit",
-    "a drain or a removal waits for them",
+    "a drain or a removal has to wait this long",
 )
 QUOTA_VOLUME_COPIES: Final = _group.add("copies of volumes under a quota", 2_000, "count", "limit", "bounds the store")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
@@ -132,43 +144,65 @@ AUDIT_TEXT_CHARACTERS: Final = _group.add(
 )
 AUDIT_PAGE_RECORDS: Final = _group.add("audit records per response", 500, "count", "limit", "fits in a message")
 AUDIT_DENIALS: Final = _group.add(
-    "denials per window", 60, "count", "limit", "per caller and method; further denials are only counted"
+    "denials recorded per audit window", 60, "count", "limit", "per caller and method; further denials are only counted"
 )
 AUDIT_PENDING_DENIALS: Final = _group.add(
     "unreported denials on a node", 256, "count", "limit", "further denials are only logged"
 )
-AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default", "one summary a minute in a flood")
+AUDIT_WINDOW_MS: Final = _group.add(
+    "audit window for rate-limiting denials", 60_000, "ms", "default", "one summary a minute in a flood"
+)
 
 _group = SettingGroup("Signing in to the web UI")
 WEB_UI_PORT: Final = _group.add("port of the web UI", 2388, "port", "default", "on managers; --ui changes it")
 SIGN_IN_CODE_MS: Final = _group.add("lifetime of a sign-in code", 300_000, "ms", "limit", "time to set up a tunnel")
 WEB_UI_SESSION_MS: Final = _group.add(
-    "lifetime of a session", 86_400_000, "ms", "limit", "it ends earlier with the user's certificate"
+    "lifetime of a session", 86_400_000, "ms", "limit", "a session ends earlier if the user's certificate does"
 )
 WEB_UI_USER_SESSIONS: Final = _group.add(
-    "sessions per user", 32, "count", "limit", "as many unused codes; a new one ends the oldest"
+    "sessions per user",
+    32,
+    "count",
+    "limit",
+    "unused sign-in codes have the same limit; a new session or code replaces the oldest",
 )
-WEB_UI_SESSIONS: Final = _group.add("sessions and codes in a cluster", 1024, "count", "limit", "admins may exceed it")
+WEB_UI_SESSIONS: Final = _group.add(
+    "sessions and sign-in codes in a cluster", 1024, "count", "limit", "admins may exceed it"
+)
 SIGN_IN_ATTEMPTS: Final = _group.add(
-    "codes per user, and wrong codes per address", 60, "count", "limit", "at once, and then one a second"
+    "burst of new sign-in codes per user, and of wrong codes per address",
+    60,
+    "count",
+    "limit",
+    "after the burst, one per second",
 )
 WEB_UI_ANONYMOUS_CONNECTIONS: Final = _group.add(
-    "connections that are not signed in", 256, "count", "limit", "the busiest address loses its oldest"
+    "connections that are not signed in",
+    256,
+    "count",
+    "limit",
+    "the oldest connection from the busiest address is closed",
 )
 WEB_UI_REQUEST_MS: Final = _group.add(
-    "time for a request to the web UI", 30_000, "ms", "limit", "includes the wait for it"
+    "time for a request to the web UI", 30_000, "ms", "limit", "includes the idle time before the request"
 )
 WEB_UI_REQUEST_BYTES: Final = _group.add(
-    "size of a request to the web UI", 32 * KIB, "bytes", "limit", "until it signs in"
+    "size of a request to the web UI", 32 * KIB, "bytes", "limit", "applies until the connection is signed in"
 )
-WEB_UI_USER_SOCKETS: Final = _group.add("open pages per user", 64, "count", "limit", "on each manager")
+WEB_UI_USER_SOCKETS: Final = _group.add(
+    "browser tabs with the web UI per user", 64, "count", "limit", "on each manager"
+)
 WEB_UI_CERTIFICATE_MS: Final = _group.add(
-    "lifetime of the web UI's certificate", 30 * 86_400_000, "ms", "default", "from the cluster's CA; replaced halfway"
+    "lifetime of the web UI's certificate",
+    30 * 86_400_000,
+    "ms",
+    "default",
+    "issued by the cluster's CA, and renewed after half of its lifetime",
 )
 
 _group = SettingGroup("Gateway")
 GATEWAY_IDLE_MS: Final = _group.add(
-    "gateway idle timeout", 60_000, "ms", "default", "it exits after this long without connections"
+    "gateway idle timeout", 60_000, "ms", "default", "the gateway exits after this long without connections"
 )
 DOCKER_TLS_PORT: Final = _group.add("TLS port of the Docker API", 2376, "count", "default", "only with --docker-tls")
 GATEWAY_TRUST_CACHE_MS: Final = _group.add(
@@ -187,7 +221,9 @@ CLIENT_THREADS: Final = _group.add("threads per client or stack on a node", 8, "
 IMAGE_JOBS: Final = _group.add(
     "image jobs on a node", 64, "count", "limit", "for administrators, only builds are refused"
 )
-GATEWAY_HANDSHAKES: Final = _group.add("TLS handshakes", 256, "count", "limit", "each address may use an eighth")
+GATEWAY_HANDSHAKES: Final = _group.add(
+    "concurrent TLS handshakes", 256, "count", "limit", "each address may use an eighth"
+)
 GATEWAY_READ_TIMEOUT_MS: Final = _group.add(
     "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "protects against slow clients"
 )
@@ -196,17 +232,27 @@ GATEWAY_EXEC_BYTES: Final = _group.add("size of an exec instance", 64 * KIB, "by
 GATEWAY_DETACHED_EXECS: Final = _group.add(
     "detached commands tracked", 32, "count", "limit", "further commands run untracked"
 )
-GATEWAY_KEEPALIVE_MS: Final = _group.add("time between requests", 120_000, "ms", "limit", "Go clients wait 90 s")
-GATEWAY_BODY_BYTES: Final = _group.add("size of a JSON body", 2 * MIB, "bytes", "limit", "a config in Base64")
-GATEWAY_HEADER_BYTES: Final = _group.add("size of a URL or header", 32 * KIB, "bytes", "limit", "a build's logins")
-GATEWAY_CLIENT_BODIES: Final = _group.add("JSON bodies in transit per client", 8, "count", "limit", "others wait")
+GATEWAY_KEEPALIVE_MS: Final = _group.add(
+    "idle time between requests on a connection", 120_000, "ms", "limit", "Go clients keep idle connections for 90 s"
+)
+GATEWAY_BODY_BYTES: Final = _group.add(
+    "size of a JSON body", 2 * MIB, "bytes", "limit", "fits the largest config in Base64"
+)
+GATEWAY_HEADER_BYTES: Final = _group.add(
+    "size of a URL or header", 32 * KIB, "bytes", "limit", "fits the registry credentials of a build"
+)
+GATEWAY_CLIENT_BODIES: Final = _group.add(
+    "JSON bodies in transit per client", 8, "count", "limit", "further requests wait"
+)
 BUILDX_CALLS: Final = _group.add(
     "calls and sessions of buildx per client", 512, "count", "limit", "four for each image"
 )
-BUILDX_BUILDS: Final = _group.add("running builds of buildx per client", 8, "count", "limit", "others wait")
-BUILDX_CONTEXTS: Final = _group.add("named contexts in a build of buildx", 16, "count", "limit", "each is a transfer")
+BUILDX_BUILDS: Final = _group.add("running builds of buildx per client", 8, "count", "limit", "further builds wait")
+BUILDX_CONTEXTS: Final = _group.add(
+    "named contexts in a build of buildx", 16, "count", "limit", "each context is a separate transfer"
+)
 BUILDX_MESSAGE_BYTES: Final = _group.add(
-    "size of a request of buildx", 128 * KIB, "bytes", "limit", "arguments and labels"
+    "size of a request of buildx", 128 * KIB, "bytes", "limit", "enough for build arguments and labels"
 )
 BUILDX_MEMORY_BYTES: Final = _group.add(
     "memory for the requests and file lists of buildx per client", 128 * MIB, "bytes", "limit", "about 250,000 files"
@@ -215,6 +261,6 @@ BUILDX_EARLY_BYTES: Final = _group.add(
     "file content that buildx sends out of order", 8 * MIB, "bytes", "limit", "per build"
 )
 BUILDX_QUEUED_EVENTS: Final = _group.add(
-    "progress that buildx has not read", 64, "count", "limit", "the build then waits"
+    "progress updates that buildx has not read", 64, "count", "limit", "beyond this, the build waits"
 )
 BUILDX_SILENCE_MS: Final = _group.add("time for buildx to respond", 120_000, "ms", "limit", "the build then fails")

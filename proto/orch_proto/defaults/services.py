@@ -25,13 +25,21 @@ RESTART_BACKOFF_BASE_MS: Final = _group.add(
     "restart backoff base", 100, "ms", "default", "the backoff starts from this value if the restart delay is shorter"
 )
 VOLUME_MOUNT_TIMEOUT_MS: Final = _group.add(
-    "mounting or unmounting a volume", 60_000, "ms", "limit", "a task fails if its file server does not respond"
+    "timeout for mounting or unmounting a volume",
+    60_000,
+    "ms",
+    "limit",
+    "a task fails if its file server does not respond",
 )
 VOLUME_TRANSFERS: Final = _group.add(
-    "exports, imports and moves of volumes on a node", 16, "count", "limit", "each has a process"
+    "concurrent exports, imports and moves of volumes on a node", 16, "count", "limit", "each runs in its own process"
 )
 VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
-    "silence of a node that copies a volume", 900_000, "ms", "limit", "a slow disk syncs its whole cache at the end"
+    "idle timeout for a node that copies a volume",
+    900_000,
+    "ms",
+    "limit",
+    "a slow disk syncs its whole cache at the end",
 )
 STANDBY_MIN_PERIOD_MS: Final = _group.add(
     "shortest x-orch.standby",
@@ -47,26 +55,46 @@ BACKUP_MAX_PAUSE_MS: Final = _group.add(
     "x-orch.backup.max_pause", 30_000, "ms", "default", "a busy database of 1.1 GB needed 6 s"
 )
 SNAPSHOT_LOCK_WAIT_MS: Final = _group.add(
-    "wait of a snapshot for a task's start, stop or copy", 120_000, "ms", "limit", "the backup is tried again later"
+    "time that a volume snapshot waits for a task's start, stop or copy to finish",
+    120_000,
+    "ms",
+    "limit",
+    "the backup is tried again later",
 )
 SNAPSHOT_MAX_PAUSE_MS: Final = _group.add(
-    "pause of a volume's tasks for a standby", 5_000, "ms", "limit", "four busy writers needed at most 1.3 s"
+    "longest pause of the tasks that mount a volume, during a snapshot for a standby",
+    5_000,
+    "ms",
+    "limit",
+    "four busy writers needed at most 1.3 s",
 )
 POOL_HEADROOM_BYTES: Final = _group.add(
-    "free space of a loopback image",
+    "free space kept in a loopback image",
     2048 * MIB,
     "bytes",
     "default",
-    "it grows before a writer at full speed fills that",
+    "the image can grow before a task writing at full speed fills this space",
 )
 POOL_FREE_PERCENT: Final = _group.add(
-    "free share of a large loopback image", 25, "%", "default", "btrfs needs room to rewrite what snapshots hold"
+    "share of a large loopback image that is kept free",
+    25,
+    "%",
+    "default",
+    "btrfs needs room to rewrite data that snapshots still refer to",
 )
 POOL_NEW_SNAPSHOT_MS: Final = _group.add(
-    "age at which a full pool drops a snapshot", 30_000, "ms", "limit", "it can still be sent to a standby"
+    "minimum age of a snapshot that is deleted when the volume pool is full",
+    30_000,
+    "ms",
+    "limit",
+    "a newer snapshot may be about to be sent to a standby",
 )
 POOL_HOST_RESERVE_BYTES: Final = _group.add(
-    "space that a loopback image leaves its host", 2048 * MIB, "bytes", "limit", "or 5 per cent of a small disk"
+    "space that a loopback image leaves free on the host's disk",
+    2048 * MIB,
+    "bytes",
+    "limit",
+    "or 5 per cent of a small disk",
 )
 REMOVED_CONTAINERS: Final = _group.add(
     "removed containers on record for a node", 100, "count", "limit", "each removal rewrites the record"
@@ -75,7 +103,11 @@ VOLUME_DEPTH: Final = _group.add(
     "depth of directories in a volume that is copied", 255, "count", "limit", "each level keeps two descriptors open"
 )
 VOLUME_COPY_TIMEOUT_MS: Final = _group.add(
-    "copying image content to a mounted volume", 600_000, "ms", "limit", "many small files over a slow network"
+    "timeout for copying image content to a mounted volume",
+    600_000,
+    "ms",
+    "limit",
+    "allows for many small files over a slow network",
 )
 CLOCK_TOLERANCE_MS: Final = _group.add(
     "clock tolerance", 2_000, "ms", "default", "the leader corrects timestamps for larger clock steps and offsets"
@@ -90,7 +122,7 @@ STANDALONE_NETWORK: Final = _group.add_text(
     "network of standalone containers", "standalone", "a bridge network that is created on first use"
 )
 OLD_TASK_WAIT_MS: Final = _group.add(
-    "wait for the old task",
+    "time that a replacement task waits for the old task to stop",
     60_000,
     "ms",
     "default",
@@ -142,10 +174,18 @@ BUILD_STEP_BYTES: Final = _group.add(
     "writable layer of a build step", 32768 * MIB, "bytes", "limit", "enough for GPU toolkits"
 )
 SHARED_CACHE_STALL_MS: Final = _group.add(
-    "wait for a shared build cache", 30_000, "ms", "limit", "without progress; the build then continues without it"
+    "time that a transfer from or to a shared build cache may stall",
+    30_000,
+    "ms",
+    "limit",
+    "the build then continues without the cache",
 )
 SHARED_CACHE_PROGRESS_BYTES: Final = _group.add(
-    "progress of a shared build cache", MIB, "bytes", "limit", "what a transfer must move within that wait"
+    "data that counts as progress in a transfer from or to a shared build cache",
+    MIB,
+    "bytes",
+    "limit",
+    "a transfer that moves less within the stall timeout is abandoned",
 )
 STORAGE_MIN_BYTES: Final = _group.add("smallest storage_opt.size", MIB, "bytes", "limit", "room for a file system")
 PIDS_LIMIT: Final = _group.add("resources.limits.pids", 4096, "count", "default", "limits the damage from a fork bomb")
@@ -157,7 +197,7 @@ MAX_REPLICAS: Final = _group.add(
     "replicas of one service", 10_000, "count", "limit", "one service must not fill the store"
 )
 MAX_NETWORKED_TASKS: Final = _group.add(
-    "tasks of one service with networks or ports", 4096, "count", "limit", "as many as a node's load balancer takes"
+    "tasks of one service with networks or ports", 4096, "count", "limit", "the capacity of a node's load balancer"
 )
 NOFILE_SOFT: Final = _group.add("ulimit nofile, soft", 1024, "count", "default", "CIS: a default ulimit is set")
 NOFILE_HARD: Final = _group.add(
@@ -194,13 +234,19 @@ LOG_TOTAL_BYTES: Final = _group.add(
 LOG_FILES_LIMIT: Final = _group.add("largest max-file", 1000, "count", "limit", "each rotation renames every file")
 LOG_MAX_FILES: Final = _group.add("max-file", 3, "count", "default", "if only max-size is set")
 LOG_AUTOMATIC_FILES: Final = _group.add(
-    "max-file without either option", 100, "count", "default", "fewer if they exceed half of the node's budget"
+    "max-file if neither max-size nor max-file is set",
+    100,
+    "count",
+    "default",
+    "fewer if the files would exceed half of the node's space for logs",
 )
 LOG_KEEP_MS: Final = _group.add("age of a node's logs", 7 * 86_400_000, "ms", "default", "`orchd --keep-logs`")
 LOG_BUDGET_BYTES: Final = _group.add(
     "size of a node's logs", 4096 * MIB, "bytes", "default", "`orchd --keep-logs-size`"
 )
-LOG_BUDGET_PERCENT: Final = _group.add("share of the disk for logs", 10, "%", "default", "if that is less")
+LOG_BUDGET_PERCENT: Final = _group.add(
+    "share of the disk for logs", 10, "%", "default", "applies if it is less than the default size of a node's logs"
+)
 LOG_BUDGET_INODES: Final = _group.add(
     "files and directories of a node's logs", 40_000, "count", "limit", "a week of a job that runs every minute"
 )
@@ -208,19 +254,31 @@ LOG_FREE_PERCENT: Final = _group.add(
     "share of the disk that logs leave free", 12, "%", "limit", "unused images are removed before that"
 )
 LOG_FLOOR_PERCENT: Final = _group.add(
-    "share of a full disk that logs keep", 1, "%", "limit", "the newest lines may say what has filled it"
+    "share of a full disk that logs keep", 1, "%", "limit", "the newest lines may say what has filled the disk"
 )
 LOG_EXPIRY_MARKS: Final = _group.add(
-    "slots whose expired logs a node remembers", 2000, "count", "limit", "the team with the most loses its oldest"
+    "slots for which a node remembers that logs have expired",
+    2000,
+    "count",
+    "limit",
+    "beyond this, the oldest record of the team with the most records is dropped",
 )
 LOG_EXPIRY_NOTICES: Final = _group.add(
-    "notices of expired lines in an answer", 100, "count", "limit", "one for each service"
+    "notices of expired log lines in one response", 100, "count", "limit", "one for each service"
 )
 LOG_SILENCE_MS: Final = _group.add(
-    "silence of a node that reads logs", 10_000, "ms", "limit", "it then counts as unreachable"
+    "time that a node may be unresponsive while its logs are read",
+    10_000,
+    "ms",
+    "limit",
+    "the node then counts as unreachable",
 )
 LOG_SEARCH_MS: Final = _group.add(
-    "wait for a node's next line", 600_000, "ms", "limit", "unless its tasks are being followed"
+    "wait for the next log line from a node",
+    600_000,
+    "ms",
+    "limit",
+    "does not apply while the logs of the node's tasks are followed",
 )
 LOG_LINE_BYTES: Final = _group.add(
     "longest record in a log file", 16 * KIB, "bytes", "limit", "as in Docker; `orch logs` joins longer lines again"
@@ -233,7 +291,11 @@ LOG_TAIL_BYTES: Final = _group.add(
     "for each team or reader, but at least 1 MiB per task; older output is omitted",
 )
 LOG_BACKLOG_LINES: Final = _group.add(
-    "largest backlog of a follower that skips lines", 1000, "count", "limit", "per task; the agent holds it in memory"
+    "lines that the web UI may fall behind a log before lines are skipped",
+    1000,
+    "count",
+    "limit",
+    "per task; the agent keeps the backlog in memory",
 )
 LOG_BATCH_BYTES: Final = _group.add(
     "log batch", MIB, "bytes", "limit", "output is sent in batches of about this size; a line may span several"
@@ -242,62 +304,122 @@ LOG_BATCH_BYTES: Final = _group.add(
 _group = SettingGroup("Schedules")
 JOB_RUN_HISTORY: Final = _group.add("runs kept for each job", 10, "count", "limit", "with their tasks and logs")
 SCHEDULE_MAKE_UP_DELAY_MS: Final = _group.add(
-    "wait of a new leader before it makes up a run", 30_000, "ms", "default", "nodes and services return first"
+    "time that a new leader waits before it starts a missed run",
+    30_000,
+    "ms",
+    "default",
+    "lets nodes and services recover first",
 )
 SCHEDULE_USED_SPANS: Final = _group.add(
-    "separate periods that a schedule remembers", 16, "count", "limit", "beyond that, the closest are joined"
+    "separate time ranges that a schedule remembers as already run",
+    16,
+    "count",
+    "limit",
+    "beyond this, the two closest ranges are merged",
 )
 SCHEDULE_CLOCK_RESET_MS: Final = _group.add(
-    "longest step back that a schedule waits out", 10_800_000, "ms", "limit", "as in Debian's cron"
+    "largest backward clock step after which a schedule waits for the clock to catch up",
+    10_800_000,
+    "ms",
+    "limit",
+    "as in Debian's cron",
 )
 
 _group = SettingGroup("Deploys")
 DEPLOY_TIMEOUT_MS: Final = _group.add("--timeout", 600_000, "ms", "default", "the progress deadline of an update")
 DEPLOY_PRUNE_WAIT_MS: Final = _group.add(
-    "wait for pruned objects", 30_000, "ms", "default", "then their removal continues in the background"
+    "wait for pruned objects to be removed", 30_000, "ms", "default", "then their removal continues in the background"
 )
 UNREACHABLE_TASK_REMOVAL_MS: Final = _group.add(
-    "removal of a task whose node is down", 3_000, "ms", "default", "the command that removed it has time to report it"
+    "delay before a removed task on a node that is down is deleted",
+    3_000,
+    "ms",
+    "default",
+    "gives the command that removed the task time to report it",
 )
 REDEPLOY_WAIT_MS: Final = _group.add(
-    "wait for a removed service's name", 120_000, "ms", "limit", "longer than any usual grace period"
+    "wait for a removed service's name to become free", 120_000, "ms", "limit", "longer than any usual grace period"
 )
 STACK_RELEASE_GAP_MS: Final = _group.add(
-    "pause within one docker stack deploy", 30_000, "ms", "limit", "a later request starts a new stack release"
+    "longest gap between the requests of one `docker stack deploy`",
+    30_000,
+    "ms",
+    "limit",
+    "a later request starts a new stack release",
 )
 DOCKER_POLL_AGE_MS: Final = _group.add(
-    "age of a polled Docker API response", 250, "ms", "limit", "docker polls every 200 ms; clients share one read"
+    "how long a polled Docker API response is cached",
+    250,
+    "ms",
+    "limit",
+    "docker polls every 200 ms; clients share one read",
 )
 DEPLOY_ONE_SHOT_WAIT_MS: Final = _group.add(
-    "wait for a one-shot task", 30_000, "ms", "default", "for restart condition none, unless a monitor is set"
+    "time that a deploy waits for a one-shot task to complete",
+    30_000,
+    "ms",
+    "default",
+    "applies with restart condition none, unless update_config.monitor is set",
 )
 DEPLOY_RESTART_WAIT_MS: Final = _group.add(
-    "wait for a restart", 10_000, "ms", "default", "with a longer restart delay, the first crash fails a deploy"
+    "longest restart delay that a deploy waits for",
+    10_000,
+    "ms",
+    "default",
+    "with a longer restart delay, the first crash fails a deploy",
 )
 DEPLOY_STARTUP_WAIT_MS: Final = _group.add(
-    "wait for a restart during startup", 60_000, "ms", "default", "the same, for a crash while other services start"
+    "longest restart delay that a deploy waits for while other services are starting",
+    60_000,
+    "ms",
+    "default",
+    "a task may crash until the services that it needs are up",
 )
 
 _group = SettingGroup("Status")
-TASK_REFUSALS: Final = _group.add("reasons that a pending task records", 10, "count", "limit", "bounds the store")
-REFUSAL_NODES: Final = _group.add("nodes named for each reason", 10, "count", "limit", "the others are counted")
+TASK_REFUSALS: Final = _group.add(
+    "reasons that a pending task records for not being scheduled", 10, "count", "limit", "bounds the store"
+)
+REFUSAL_NODES: Final = _group.add(
+    "nodes named for each reason that a task is pending", 10, "count", "limit", "further nodes are only counted"
+)
 STATUS_SETTLE_MS: Final = _group.add(
-    "uptime that ends a crash loop", 30_000, "ms", "default", "plus twice the longest uptime between its crashes"
+    "uptime that ends a crash loop", 30_000, "ms", "default", "twice the task's longest uptime between crashes is added"
 )
 STATUS_UNASSIGNED_MS: Final = _group.add(
-    "wait for a node or a health check", 60_000, "ms", "default", "a longer one needs attention"
+    "time that a task may wait for a node or a passing health check",
+    60_000,
+    "ms",
+    "default",
+    "a longer wait is reported as a problem",
 )
 STATUS_STARTING_MS: Final = _group.add(
-    "wait for a replica to start", 300_000, "ms", "default", "a longer one needs attention; most pulls are shorter"
+    "time that a replica may take to start",
+    300_000,
+    "ms",
+    "default",
+    "a longer start is reported as a problem; most image pulls are shorter",
 )
-STATUS_RECENT_MS: Final = _group.add("period in which memory kills count", 3_600_000, "ms", "default", "an hour")
+STATUS_RECENT_MS: Final = _group.add(
+    "period in which out-of-memory kills are counted", 3_600_000, "ms", "default", "an hour"
+)
 STATUS_FAILOVER_MS: Final = _group.add(
     "time that a failover stays in the status", 600_000, "ms", "default", "long enough for its notification"
 )
-STATUS_EVENTS: Final = _group.add("warnings and failures that are examined", 1000, "count", "limit", "the newest")
+STATUS_EVENTS: Final = _group.add(
+    "warning and failure events that the status examines", 1000, "count", "limit", "the newest events are used"
+)
 STATUS_MEMORY_KILLS: Final = _group.add(
-    "memory kills that need attention", 3, "count", "default", "even if all replicas run again"
+    "out-of-memory kills that are reported as a problem",
+    3,
+    "count",
+    "default",
+    "even if all replicas are running again",
 )
 STATUS_ROLLBACK_MS: Final = _group.add(
-    "automatic rollback needs attention for", 86_400_000, "ms", "default", "or until the next deploy"
+    "how long an automatic rollback is reported as a problem",
+    86_400_000,
+    "ms",
+    "default",
+    "the next deploy ends the report earlier",
 )
