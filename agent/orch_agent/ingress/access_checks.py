@@ -49,10 +49,12 @@ acl has_source src -m found
 #: access rules on any host is already allowed by the first rule.
 CHECK: Final = rf"""acl is_open {route_entry.lacks("rules_id")}
   http-request allow if is_open {{ {route_entry.lacks("service_protection")} }}
-  # An application believes these on all its hosts.
+  # Removes forged identity and path headers. If a service has forward auth on any host, they are removed on its
+  # unprotected hosts too, because the application trusts these headers on all its hosts.
   http-request del-header '^({_FORGEABLE})' -m reg \
 if !is_open || {{ {route_entry.field("service_protection")} -m str {HAS_FORWARD_AUTH} }}
-  # An application that parses its target as a URL would find a protected host in "//HOST/".
+  # Rejects paths such as "//HOST/" on an unprotected host. An application that parses the request target as a URL would
+  # serve HOST, which may be protected.
   http-request deny deny_status 400 if is_open {{ var(txn.path) -m reg '^/[/\\]' }}
   {_CLOSE_AFTER_BODY} is_open
   http-request allow if is_open
@@ -66,7 +68,8 @@ if !is_open || {{ {route_entry.field("service_protection")} -m str {HAS_FORWARD_
   acl needs_forward_auth var(txn.parts),field(3,:) -m len 1:
   http-request del-header Connection if {{ req.fhdr(connection) -i -m sub remote }}
 
-  # Browsers also send the password to public paths, whose tasks must not see it either.
+  # Checks the password before public paths are allowed. Browsers send it to those paths too, and it must be recognised
+  # there so that it is removed before the request reaches a task.
   http-request set-var(req.given) "req.fhdr(authorization),word(2,' ')" \
 if needs_password {{ req.fhdr(authorization) -i -m beg "basic " }}
   http-request set-var(req.digest) var(txn.parts),field(2,:),concat(,req.given),sha2(256),hex \
@@ -75,11 +78,11 @@ if {{ var(req.given) -m found }}
 
   http-request set-var(req.is_public) var(txn.rules_id),concat(/public,txn.path,/),{_LOOKUP} \
 if {{ var(txn.path) -m reg {_PLAIN_PATH} }}
-  # A simple server would take an absolute URL for a path.
+  # Reduces the request target to its path and query, because a simple server would treat an absolute URL as a path.
   http-request set-uri %[pathq] if {{ var(req.is_public) -m found }}
   {_CLOSE_AFTER_BODY} {{ var(req.is_public) -m found }}
   http-request allow if {{ var(req.is_public) -m found }}
-  # A CDN would give the page to anybody.
+  # Marks protected responses as private, because a CDN in front would otherwise cache them and serve them to anyone.
   http-request set-var(txn.is_private) bool(1) if from_proxy
   http-response add-header Cache-Control private if {{ var(txn.is_private) -m found }}
 

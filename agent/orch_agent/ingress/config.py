@@ -182,7 +182,8 @@ defaults clients
   timeout http-request 30s
   timeout http-keep-alive 2m
   option idle-close-on-response
-  # HAProxy 2.6 needs this on both sides to notice that a client has left during a silent response.
+  # HAProxy 2.6 needs this option in both the frontend and the backend to notice that a client has disconnected while a
+  # task is sending nothing.
   option abortonclose
 
 frontend web from clients
@@ -200,7 +201,8 @@ CLIENT_ACLS
   tcp-request connection reject if {{ sc0_conn_cur gt CROWD }}
   {front_rules.PROXY_PROTOCOL}
 
-  # After a reload, the old process cannot be updated. It passes the requests of its clients on to the new one.
+  # After a reload, the old process's routes can no longer be updated, so it forwards its clients' requests to the new
+  # process.
   http-request set-log-level silent
   http-request allow if {{ stopping }}
   {access_checks.ROUTE_QUESTION}
@@ -209,14 +211,16 @@ CLIENT_ACLS
   http-request set-log-level notice if {{ str(access_log),map({SETTINGS_MAP}) -m found }}
   http-request set-var(txn.client) src
   http-request set-var(txn.from_proxy) bool(1) if trusted
-  # A connection through a balancer from before the PROXY protocol was turned on. Its client could forge any header.
+  # Rejects a load balancer's connection that was opened before the PROXY protocol was turned on. The connection would
+  # count as a trusted HTTP proxy's, so its client could forge any header.
   http-request reject \
 if {{ var(txn.from_proxy) -m found }} !balanced {{ src,map_ip({TRUSTED_MAP}) -m str {front_rules.BALANCER} }}
   http-request set-var(txn.proto) str(http)
   http-request set-var(txn.proto) str(https) if {{ dst_port "$HTTPS_PORT" {front_rules.BALANCED_HTTPS_PORT} }}
   http-request set-var(txn.proto) req.hdr(x-forwarded-proto,-1),lower \
 if from_proxy {{ req.hdr(x-forwarded-proto,-1) -i http https }}
-  # After a client's quote, HAProxy would not see the comma before the address that a proxy has appended.
+  # Rejects quotes in X-Forwarded-For. After a quote from the client, HAProxy would miss the comma before the address
+  # that a trusted proxy has appended.
   http-request deny deny_status 400 if from_proxy {{ req.fhdr(x-forwarded-for) -m sub '"' }}
   http-request replace-value x-forwarded-for '^\[(.*)\](:[0-9]+)?$' '\1' if from_proxy
   http-request replace-value x-forwarded-for '^::ffff:([0-9]+[.].*)' '\1' if from_proxy
@@ -226,13 +230,15 @@ if from_proxy {{ req.hdr(x-forwarded-proto,-1) -i http https }}
 if {{ sc1_conn_cur gt CROWD }}
   http-request return status 400 content-type text/plain string "invalid host\n" \
 unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
-  # A task must see the host that is checked here. A tunnel could name another, and so does "https://a?@b/" for some.
+  # Rejects requests in which a task could see a different host from the host that is checked here: CONNECT tunnels, and
+  # URLs such as "https://a?@b/", whose host some servers take to be b.
   http-request deny deny_status 400 \
 if METH_CONNECT || !{{ url -m beg / }} !{{ url -i -m reg '^([*]$|https?://[-.:a-z0-9]+(/|$))' }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),lower,rtrim(.)
   http-request set-var(txn.path) path
 
-  # Any client can send these names, although no public DNS has them.
+  # Restricts who may use names in .localhost and .internal. Public DNS does not resolve them, but any client can send
+  # them in a Host header.
   http-request set-var(txn.zone) var(txn.host),field(-1,.) if {{ var(txn.host) -m end localhost internal }}
   acl for_localhost var(txn.zone) -m str localhost
   http-request return status 403 content-type text/plain \
@@ -254,12 +260,13 @@ unless {{ var(txn.route) -m found }}
   {access_checks.CHECK}
   use_backend %[{route_entry.field("backend")}] if {{ var(txn.route) -m found }}
   default_backend successor
-  # This also applies to the proxy's own responses.
+  # With http-after-response, the HSTS header is also added to responses that the proxy generates itself.
   http-after-response set-header Strict-Transport-Security %[{route_entry.field("hsts")}] \
 if {{ {route_entry.has("hsts")} }} {{ var(txn.proto) -m str https }}
   {access_checks.ADD_FORWARD_AUTH_COOKIES}
 
-# These only hold tables. An agent would take a further backend for that of a route.
+# These frontends exist only for their stick tables. They are not backends, because an agent would mistake an additional
+# backend for a route's backend.
 frontend {TIMES_TABLE} from clients
   stick-table type string len 16 size 100k store gpc({len(RESPONSE_BOUNDS_MS)})
 frontend {FAILED_CALLS_TABLE} from clients
@@ -272,13 +279,14 @@ defaults relay
 
 backend successor from relay
   {_SUCCESSOR_SERVER}
-  # HTTP/1.1 cannot carry a gRPC response that has only a status.
+  # gRPC calls are forwarded over HTTP/2, because HTTP/1.1 cannot carry a gRPC response that has only a status.
   server grpc {_TO_SUCCESSOR} proto h2 weight 0
   use-server grpc if {_IS_GRPC}
-  # It has nothing to do with this backend, but each section can have only one.
+  # This table counts each server's open WebSockets and event streams. It is unrelated to this backend, and is declared
+  # here only because each section can have just one stick table.
   stick-table type string len 128 size 50k expire 1m store conn_cur
 
-# Redirects and queueing happen in the route's backend, which therefore counts them.
+# Redirects and queueing happen in the route's backend, so that the backend's statistics include those requests.
 defaults route
   mode http
   balance roundrobin
@@ -286,7 +294,8 @@ defaults route
   option abortonclose
   retries 3
   option redispatch 1
-  # No rule can remove a forged header from the trailers, and some servers add those to the headers.
+  # Drops request trailers, because some servers merge them into the headers, and no rule can remove a forged header
+  # from them.
 .if version_atleast(3.2)
   option http-drop-request-trailers
 .endif
@@ -302,7 +311,8 @@ defaults route
   acl redirects {route_entry.has("redirect")}
   acl strips {route_entry.has("prefix_to_strip")}
   acl is_plain var(txn.proto) -m str http
-  # A browser learns a host's HSTS only from that host, over HTTPS.
+  # Redirects HTTP to HTTPS. A route that redirects to another host skips this step unless it has HSTS, which a browser
+  # accepts only from the host itself, over HTTPS.
   http-request redirect prefix https://%[var(txn.host)] code 308 \
 if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request set-var(txn.started) date(0,ms)
@@ -311,13 +321,15 @@ if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request lua.queue_request if {{ var(txn.queued) -m str {DRAINING} }}
   http-request lua.queue_request if {{ var(txn.queued) -m found }}
   {access_checks.AFTER_QUEUE}
-  # The request of a gRPC stream stays open, and newer versions take its silence for an upload that has stalled.
-  # In the frontend, this rule would have no effect.
+  # Extends the client timeout for gRPC. A stream's request stays open, and newer versions of HAProxy would time it out
+  # as a stalled upload.
+  # The rule is in the backend because it would have no effect in the frontend.
 .if version_atleast(2.9)
   http-request set-timeout client 1h if {_IS_GRPC}
 .endif
   http-request set-var(txn.is_passed_on) bool(1) if {{ stopping }}
-  # Such a request also loses its forged headers: if the successor takes no connection, HAProxy tries a task instead.
+  # Marks a request that the old process forwards to the new process after a reload. Its forged headers are still
+  # removed below, because HAProxy tries a task instead if the new process accepts no connection.
   acl passed_on var(txn.is_passed_on) -m found
   http-request return {error_pages.MAINTENANCE} \
 if {{ var(txn.queued) -m found }} {{ be_name,map({QUEUE_MAP}) -m str {STOPPED} }} !passed_on
@@ -327,11 +339,12 @@ if strips !passed_on
   {sticky.ON_REQUEST} if !passed_on
   {access_checks.TO_TASK}
   {_REMOVE_FORGEABLE}
-  # A proxy in the task would drop the headers that "Connection" names, and a tunnel to HTTP/2 would bypass these rules.
-  # Unlike HAProxy, servers also split these lists within quotes.
+  # Removes "Connection" if it names an X- header, which a proxy in the task would then drop. Removes "Upgrade" if it
+  # asks for a tunnel, such as to HTTP/2, whose requests would bypass these rules.
+  # Both rules match substrings, because servers, unlike HAProxy, also split these headers at commas within quotes.
   http-request del-header Connection if {{ req.fhdr(connection) -i -m sub x- }}
   http-request del-header Upgrade if {{ req.fhdr(upgrade) -i -m sub h2 http/ tls/ }}
-  # Turning an address into text is slow, so the second header reuses it.
+  # Formatting an address as text is slow, so X-Forwarded-For reuses the text of X-Real-IP.
   http-request add-header X-Real-IP %[var(txn.client),lower,set-var(req.client)]
   http-request add-header X-Forwarded-For %[var(req.client)]
   http-request add-header X-Forwarded-Proto https
@@ -339,14 +352,17 @@ if strips !passed_on
   http-request add-header X-Forwarded-Port %[req.fhdr(host),concat(:443),field(2,:)]
   http-request add-header X-Forwarded-Prefix %[{route_entry.field("prefix_to_strip")}] if strips
   {sticky.ON_RESPONSE}
-  # Their clients reconnect automatically. A stream that answers a POST has an end, and could not be resumed.
+  # Counts open WebSockets and event streams, which draining does not wait for because their clients reconnect
+  # automatically. An event stream in response to a POST is not counted: it is finite, and could not be resumed.
   http-response set-var-fmt(txn.stream) %b/%s \
 if {{ status 101 }} || METH_GET {{ res.hdr(content-type) -i -m beg text/event-stream }}
   http-response track-sc2 var(txn.stream) table {STREAMS_TABLE} if {{ var(txn.stream) -m found }}
-  # No rule can read trailers, but a call that fails before its first message has its status in the headers.
+  # Counts failed gRPC calls. No rule can read the status in the trailers, but a call that fails before its first
+  # message has its status in the headers.
   http-response track-sc2 be_name,concat(/,res.server) table {FAILED_CALLS_TABLE} \
 if METH_POST {{ res.hdr_val(grpc-status) {_GRPC_FAULTS} }} {{ status 200 }} {{ srv_name,set-var(res.server) -m found }}
-  # Other responses are counted by the time until their headers arrived. These rules must come last.
+  # Adds each response, except for streams, to the histogram of the time until the headers arrived. These rules must
+  # come last, because "allow" skips all later rules.
   http-response allow if {{ var(txn.stream) -m found }}
   http-response track-sc2 be_name table {TIMES_TABLE}
   http-response set-var(txn.elapsed) date(0,ms),sub(txn.started)

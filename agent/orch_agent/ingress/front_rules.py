@@ -33,11 +33,14 @@ acl sends_header var(sess.peer) -m str {BALANCER}
   tcp-request connection expect-proxy layer4 if sends_header
   tcp-request session accept unless sends_header
   tcp-request session set-dst-port ssl_fc,iif({BALANCED_HTTPS_PORT},{BALANCED_HTTP_PORT})
-  # A balancer with one socket for both families names IPv4 clients in this form. They would all share one limit.
+  # Converts IPv4-mapped addresses, which a load balancer with a dual-stack socket reports, to IPv4. Otherwise all IPv4
+  # clients would fall into one /64 and share one connection limit.
   tcp-request session set-src src,regsub(^::ffff:,) if {{ src -m reg ^::ffff:[0-9]+[.] }}
-  # With an IPv6 destination, the successor would get that form again.
+  # Sets an IPv4 destination. With an IPv6 destination, the PROXY header that is sent to the new process after a reload
+  # would contain the IPv4-mapped source address again.
   tcp-request session set-dst ipv4(0.0.0.0)
-  # A router's address means another network on another node. No router has the first address of the pool.
+  # Keeps a reported client address from passing for a trusted network's router: on another node, that address belongs
+  # to a different network. The replacement is the uplink pool's first address, which no router has.
   tcp-request session set-src ipv4({IPv4Address(UPLINK_POOL)}) if {{ src,map_ip({TRUSTED_MAP}) -m str {NETWORK} }}
   tcp-request session track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
   tcp-request session reject if {{ sc0_conn_cur gt CROWD }}"""
