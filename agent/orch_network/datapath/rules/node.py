@@ -93,10 +93,7 @@ def _routes(family: Family) -> list[Rule]:
     to_targets = _to_route_targets(family)
     return [
         Rule("HAProxy may connect to the targets of routes", f"{to_targets} meta skuid @route_users accept"),
-        Rule(
-            "users other than HAProxy may not connect to the targets of routes",
-            f"{to_targets} ct state new {reject_as_prohibited(family)}",
-        ),
+        Rule("other users may not", f"{to_targets} ct state new {reject_as_prohibited(family)}"),
     ]
 
 
@@ -107,7 +104,7 @@ def _input(family: Family) -> list[Rule]:
         Rule("only nodes may send VXLAN to orch's networks", f"{from_stranger} {VNI} @overlay_vnis drop"),
         # On a virtual link, one buffer can hold several datagrams, and a rule sees only the first VNI.
         Rule(
-            "label other VXLAN from hosts that are not nodes, so that routers drop it",
+            "label other VXLAN of strangers, so that routers drop it",
             f"{from_stranger} meta priority set {STRANGER_PRIORITY}",
         ),
     ]
@@ -137,8 +134,7 @@ def _forward(family: Family) -> list[Rule]:
     from_stranger = _vxlan_from_stranger(family)
     rules = [
         Rule(
-            "do not forward VXLAN from non-nodes to nodes: after SNAT it would seem to come from this node",
-            f"{from_stranger} {ip} daddr @peers drop",
+            "once masqueraded, a stranger's VXLAN would pass for this node's", f"{from_stranger} {ip} daddr @peers drop"
         ),
         # The rule above is not enough, because nodes have other addresses besides those in the set of peers. Nor is the
         # router's own rule, which may still block the previous VXLAN port.
@@ -149,11 +145,11 @@ def _forward(family: Family) -> list[Rule]:
             "published ports are the only way into a network",
             f"{TO_ROUTERS} ct direction original ct status & dnat == 0 drop",
         ),
-        Rule("invalid and untracked packets may not enter a network", f"{TO_ROUTERS} ct state invalid,untracked drop"),
+        Rule("packets without a connection stay out too", f"{TO_ROUTERS} ct state invalid,untracked drop"),
         # Otherwise a task that has sent from the same port number as a server on the node would receive a client's new
         # connection as a reply.
         Rule(
-            "reject a client's SYN that conntrack mistakes for a reply to a task",
+            "a new connection may not pass for a reply",
             f"{TO_ROUTERS} ct direction reply {TCP_SYN} reject with tcp reset",
         ),
         # DNAT hides a loopback destination from the kernel's own check. The node's own packets are not affected,
@@ -163,12 +159,12 @@ def _forward(family: Family) -> list[Rule]:
             f"{TO_ROUTERS} ct original {ip} daddr {_LOOPBACK[family]} drop",
         ),
         Rule(
-            "other hosts may not spoof the uplink addresses of this node and its routers",
+            "a stranger may not pass for the node or one of its tasks",
             f"{TO_ROUTERS} {NOT_FROM_ROUTERS} {_from_uplink_pool(family)} drop",
         ),
     ]
     if family is IPV6:  # for IPv4, the kernel checks this
-        rules.append(Rule("other hosts may not spoof this node's addresses", f"{TO_ROUTERS} fib saddr type local drop"))
+        rules.append(Rule("a stranger may not use the node's addresses", f"{TO_ROUTERS} fib saddr type local drop"))
     rules.append(Rule("the operator's own rules", f"jump {limits.USER_CHAIN}"))
     return rules
 
@@ -185,10 +181,7 @@ def _only_own_links() -> list[Rule]:
         Rule("replies to a playground", f'oifname "{limits.PLAYGROUND_PREFIX}*" ct direction reply accept'),
         # With br_netfilter, frames that stay on one bridge pass this chain too, although nothing routes them. nftables
         # cannot compare the input link with the output link directly, so a set pairs each bridge with itself.
-        Rule(
-            "record the input bridge, so that the next rule can compare it with the output link",
-            'meta iifkind "bridge" update @bridges { iifname . iifname }',
-        ),
+        Rule("note the bridge for the next rule", 'meta iifkind "bridge" update @bridges { iifname . iifname }'),
         Rule("frames that stay on one bridge", "iifname . oifname @bridges accept"),
         # deploy/uninstall.sh looks for this unconditional drop to tell whether only orch uses forwarding.
         Rule("this host forwards only for orch: see orchd --forwarding", "drop"),
@@ -199,18 +192,12 @@ def _masquerade(family: Family) -> list[Rule]:
     ip = ip_keyword(family)
     from_pool = _from_uplink_pool(family)
     return [
+        Rule("a router cannot reply to a loopback address", f"{TO_ROUTERS} {ip} saddr {_LOOPBACK[family]} masquerade"),
         Rule(
-            "masquerade loopback clients, because a router cannot reply to a loopback address",
-            f"{TO_ROUTERS} {ip} saddr {_LOOPBACK[family]} masquerade",
-        ),
-        Rule(
-            "masquerade tasks that connect to a published port, or a router would see its own address as source",
+            "from a task to a published port: its router would see its own address as the source",
             f"{TO_ROUTERS} {from_pool} masquerade",
         ),
-        Rule(
-            "masquerade outbound traffic from tasks with the node's address",
-            f"{FROM_ROUTERS} {NOT_TO_ROUTERS} {from_pool} masquerade",
-        ),
+        Rule("tasks leave with the node's address", f"{FROM_ROUTERS} {NOT_TO_ROUTERS} {from_pool} masquerade"),
     ]
 
 

@@ -40,13 +40,9 @@ def node_sets(family: Family) -> list[ElementSet]:
     """Returns the declarations of the sets and maps in the host's nftables table, for one address family."""
     address = address_type(family)
     return [
+        ElementSet(NODE_PUBLISHED, f"type {_PORT} : {address}", "the router of each port that is published everywhere"),
         ElementSet(
-            NODE_PUBLISHED, f"type {_PORT} : {address}", "the router of each port that is published at all addresses"
-        ),
-        ElementSet(
-            NODE_PUBLISHED_AT,
-            f"type {address} . {_PORT} : {address}",
-            "the router of each port that is published at one address",
+            NODE_PUBLISHED_AT, f"type {address} . {_PORT} : {address}", "the router of each port at one address"
         ),
         ElementSet(NODE_PUBLISHED_PORTS, f"type {_PORT}", "all published ports, from which tasks may not send"),
         ElementSet(NODE_PUBLISHERS, f"type {address} . {_PORT}", "the router that may send from each published port"),
@@ -67,20 +63,10 @@ def router_sets(family: Family) -> list[ElementSet]:
     address = address_type(family)
     target = f"{address} . inet_service"
     return [
-        ElementSet(
-            ROUTER_BACKENDS, f"type {address} . mark : {address}", "the task in each load balancer slot of a VIP"
-        ),
-        ElementSet(
-            ROUTER_PUBLISHED,
-            f"type {_PORT} . mark : {target}",
-            "the task in each load balancer slot of a published port",
-        ),
+        ElementSet(ROUTER_BACKENDS, f"type {address} . mark : {address}", "the task in each slot of a VIP"),
+        ElementSet(ROUTER_PUBLISHED, f"type {_PORT} . mark : {target}", "the task in each slot of a published port"),
         ElementSet(ROUTER_ROUTES, f"type {_PORT} : {target}", "the task behind each port that HAProxy connects to"),
-        ElementSet(
-            ROUTER_HAIRPIN,
-            f"type {address} . {address}",
-            "each backend's address paired with itself, to match hairpin connections",
-        ),
+        ElementSet(ROUTER_HAIRPIN, f"type {address} . {address}", "the backends, each paired with itself"),
     ]
 
 

@@ -56,13 +56,13 @@ def replace_source_ports(family: Family, spare: range) -> list[Rule]:
         from_tasks = f"{FROM_ROUTERS} meta l4proto {protocol}"
         for what, from_port in _forbidden_ports(family).items():
             rules.append(
-                Rule(f"rewrite a task's source port if it is {what}", f"{from_tasks} {from_port} {use_spare_port}")
+                Rule(f"a task that sends from {what} gets another", f"{from_tasks} {from_port} {use_spare_port}")
             )
         rules.append(Rule("confined tasks send from high ports", f"{from_tasks} {from_confined} {use_high_port}"))
         if protocol == "udp":
             rules.append(
                 Rule(
-                    "move UDP flows to high source ports, so that a team cannot take them over by publishing a port",
+                    "publishing a port takes over its UDP flows, so they avoid the ports that teams may publish",
                     f"{from_tasks} udp sport >= 1024 {_is_not_publisher(family)} {use_high_port}",
                 )
             )
