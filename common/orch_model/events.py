@@ -54,6 +54,8 @@ _PHRASES: Final = {
     "shutdown": "stopped",
     "idle": "is idle",
     "moving": "is being replaced",
+    RECONCILE_ERROR_ACTION: "has a reconcile error",
+    RECONCILE_ERROR_CLEARED_ACTION: "no longer has a reconcile error",
     "diverged": "was marked as diverged",
     COPY_ORPHANED: "was marked as orphaned",
     "backed up": "was backed up",

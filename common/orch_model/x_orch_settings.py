@@ -321,7 +321,7 @@ def ignored_labels(spec: ServiceSpec) -> Iterator[str]:
     routes_label = SETTINGS["routes"].label
     for host in hosts_with_other_access_rules(spec.endpoint.routes, spec.annotations.labels.get(routes_label, "")):
         advice = "set the route again, or correct the label"
-        yield f"{host} has other access rules than the label {routes_label} says: {advice}"
+        yield f"{host} has access rules that differ from those in the label {routes_label}: {advice}"
     for label in sorted(on_service | on_container):
         option = re.fullmatch(r"orch\.(?:routes?\.)?(\w+)", label)
         if option and current_key(option[1], ROUTE_OPTIONS) in ROUTE_OPTIONS:

@@ -245,4 +245,4 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "orch keeps repairing {{ $labels.kind }} on {{ $labels.instance }}"
-          action: "Find the program that changes orch's interfaces, routes or rules, and configure it to ignore them."
+          action: "Find the process that changes orch's interfaces, routes or rules, and configure it to ignore them."

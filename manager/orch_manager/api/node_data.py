@@ -184,7 +184,7 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
         advice = loss_advice(volume, has_standby=bool(_with_standby(reader, node, [volume])))
         warnings.append(f"volume {volume} is lost with {_name(node)}, and {waiting} will wait; {advice}")
     if last_standbys:
-        warnings.append(f"the standby of {last_standbys} is lost with {_name(node)}")
+        warnings.append(f"the standby of {', '.join(last_standbys)} is lost with {_name(node)}")
     if not rejoin and (kept := ", ".join(sorted(kept_copies(reader, node.id)))):
         warnings.append(f"these volumes may have newer data on {_name(node)}, which stays on its disk: {kept}")
     return warnings

@@ -129,7 +129,8 @@ def _serve(step: DnsStep) -> DnsResult:
     for server, values in _look_up(step.zone, step.name, RdataType.TXT).items():
         if step.value not in values:
             advice = (
-                "check that it gets the provider's changes; with split-horizon DNS, use orch dns-zone update --resolver"
+                "check that it gets the provider's changes; with split-horizon DNS, "
+                "use orch dns-zone update ZONE --env-file FILE --resolver ADDRESS"
             )
             error = f"{server} does not have the TXT record {step.name} yet; if this lasts, {advice}"
             return DnsResult(error, may_be_stale=server == _RESOLVER)

@@ -312,6 +312,8 @@ async def test_the_status_tells_the_truth_about_a_standby(harness: Harness) -> N
     assert not any(task.node_id in ("node0", "node1") for task in cluster.store.all(Task))
     with pytest.raises(FailedPrecondition, match="it has the standby of data"):
         check_node_removal(cluster.store, node(cluster, "node1"), "", force=False, rejoin=False)
+    warnings = check_node_removal(cluster.store, node(cluster, "node1"), "", force=True, rejoin=False)
+    assert "the standby of data is lost with node1" in warnings
     cluster.agents[2].connected = True
     await set_node2(cluster, "ACTIVE")
 

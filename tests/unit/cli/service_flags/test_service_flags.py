@@ -206,8 +206,8 @@ def test_an_unchanged_label_does_not_replace_newer_access_rules() -> None:
     spec, warnings = build_spec(parse("service", "update", ["web", "--publish-add", "81:80"], "")[1], stored)
     assert spec.endpoint.routes[0].access_rules.basic_auth == "users"
     assert (
-        "a.test has other access rules than the label orch.routes says: set the route again, or correct the label"
-        in warnings[0]
+        "a.test has access rules that differ from those in the label orch.routes: "
+        "set the route again, or correct the label" in warnings[0]
     )
 
 
