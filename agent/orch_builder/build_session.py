@@ -131,13 +131,13 @@ def _check_out(request: BuildRequest, agents: SshAgents, sockets: Path, source: 
 
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
-    """Returns a context listing whose `owner`, part of its cache key, includes the caller's team.
+    """Returns a context listing whose `client_secret`, part of its cache key, includes the caller's team.
 
-    The client chooses the owner, so without the team's name a team could reach the cached contexts of others.
+    The client chooses the secret, so without the team's name a team could reach the cached contexts of others.
     """
-    if not scope.team or not listing.owner:
+    if not scope.team or not listing.client_secret:
         return listing
-    return ContextListing(f"\0{scope.team}\0{listing.owner}", listing.directory, listing.entries)
+    return ContextListing(f"\0{scope.team}\0{listing.client_secret}", listing.directory, listing.entries)
 
 
 class _Client:
@@ -260,7 +260,7 @@ def _receive(
 
     The client's listing is compared with the cached copy, and only new and changed files are requested.
     """
-    key = context_key(listing.owner, listing.directory) if listing.owner else ""
+    key = context_key(listing.client_secret, listing.directory) if listing.client_secret else ""
     received = exit_stack.enter_context(store.opened(key))
     needed = received.compare(listing.entries)
     session.send_json(protocol.NEED, [name, needed])

@@ -68,4 +68,4 @@ ZSTD_WINDOW_BYTES = 512 * MEBIBYTE
 EXPANSION_RATIO = 200
 #: The output that decompression may produce beyond `EXPANSION_RATIO`, for layers with preallocated files such as an
 #: empty database.
-EXPANSION_ALLOWANCE_BYTES = 1 * GIBIBYTE
+EXPANSION_MARGIN_BYTES = 1 * GIBIBYTE

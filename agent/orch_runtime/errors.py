@@ -14,7 +14,9 @@ from orch_kernel import KernelError
 CANNOT_EXECUTE = 126
 NOT_FOUND = 127
 #: The errno values that mean that a system call has run out of processes, file descriptors or memory.
-SHORTAGES = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+EXHAUSTION_ERRNOS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+#: The key of such an errno in a failed command's report. Processes of different versions may exchange that report.
+EXHAUSTION_KEY = "shortage"
 
 
 class RuntimeFailure(Exception):

@@ -138,7 +138,7 @@ class PipeServer:
         #: The socket for requests about each pipe that the server holds, by the pipe's descriptor in this process.
         self.channels: dict[int, socket.socket] = {}
 
-    def hold(self, *descriptors: int) -> None:
+    def register(self, *descriptors: int) -> None:
         """Registers pipes with the pipe server, which gets a duplicate of each. Other descriptors are skipped.
 
         A registered pipe has an entry in `channels`, and must be closed with `close`.
@@ -170,7 +170,7 @@ class PipeServer:
         """
         for fd in descriptors:
             try:
-                self.hold(fd)
+                self.register(fd)
             except OSError:
                 # This process is out of descriptors. Close this one anyway, because leaking it would make that
                 # permanent.

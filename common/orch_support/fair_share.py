@@ -19,7 +19,7 @@ class FairPermits:
         self._held: Counter[str] = Counter()
 
     @contextmanager
-    def hold(self, client: str, refusal: Exception) -> Iterator[None]:
+    def acquire(self, client: str, refusal: Exception) -> Iterator[None]:
         """Takes one permit for `client` during the block, or raises `refusal` if the client may not have another."""
         must_stay_free = self.limit // 4 + self._held[client] if client else 0
         if self.limit - self._held.total() <= must_stay_free:

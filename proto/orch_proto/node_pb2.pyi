@@ -1722,7 +1722,7 @@ class NetworkExamineResult(_message.Message):
     INTERFACE_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
     MTU_BYTES_FIELD_NUMBER: _builtins.int
-    COMPLAINTS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     PROBES_FIELD_NUMBER: _builtins.int
     clock_unix_ms: _builtins.int
     """The node's clock when the call for the last step arrived."""
@@ -1731,7 +1731,7 @@ class NetworkExamineResult(_message.Message):
     driver: _builtins.str
     mtu_bytes: _builtins.int
     @_builtins.property
-    def complaints(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFinding]: ...
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFinding]: ...
     @_builtins.property
     def probes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProbe]: ...
     def __init__(
@@ -1741,12 +1741,12 @@ class NetworkExamineResult(_message.Message):
         interface: _builtins.str = ...,
         driver: _builtins.str = ...,
         mtu_bytes: _builtins.int = ...,
-        complaints: _abc.Iterable[Global___NodeFinding] | None = ...,
+        findings: _abc.Iterable[Global___NodeFinding] | None = ...,
         probes: _abc.Iterable[Global___PeerProbe] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_unix_ms", b"clock_unix_ms", "complaints", b"complaints", "driver", b"driver", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "probes", b"probes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_unix_ms", b"clock_unix_ms", "driver", b"driver", "findings", b"findings", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "probes", b"probes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

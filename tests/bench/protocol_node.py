@@ -104,7 +104,7 @@ class Node:
         """Runs one session after another, as `orch_agent.session.client` does."""
         channels = tls.ManagerChannels(self, SESSION_OPTIONS)
         try:
-            await asyncio.sleep(self.timing.turn_s())
+            await asyncio.sleep(self.timing.jitter_s())
             while True:
                 async with DIALLING:
                     await asyncio.sleep(0.001)
@@ -112,7 +112,7 @@ class Node:
                 had_session = await self.attempt(channels.only(address))
                 if self.leader and self.leader != address:
                     self.managers.set_leader(self.leader)
-                    await asyncio.sleep(self.timing.turn_s() if had_session else 0)
+                    await asyncio.sleep(self.timing.jitter_s() if had_session else 0)
                 else:
                     self.managers.mark_failed(address)
                     await asyncio.sleep(self.timing.next_backoff_s(time.monotonic() - began))

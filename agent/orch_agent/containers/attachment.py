@@ -153,7 +153,7 @@ class Attachment(StreamForwarder):
             self.terminal = input_fd
         if offered["stdin"] and not self._call.no_stdin:
             self.stdin = input_fd
-            PIPES.hold(input_fd)
+            PIPES.register(input_fd)
         elif input_fd >= 0 and not offered["terminal"]:
             PIPES.close(input_fd)
         if self.terminal >= 0 and self._call.rows:

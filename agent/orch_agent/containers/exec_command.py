@@ -127,7 +127,7 @@ class Command(StreamForwarder):
                     theirs.append(writer)
                     self.outputs.append((ours, stream))
                 os.set_blocking(ours, False)
-                PIPES.hold(ours)
+                PIPES.register(ours)
             self._sequence, response = self._supervisor.send(names.OP_EXEC, self._fields(), theirs)
         except BaseException:
             self.close()

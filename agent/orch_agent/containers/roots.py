@@ -20,7 +20,7 @@ from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
 from orch_agent.task.dependencies import TaskDependencies
-from orch_agent.task.open_layers import POLL_S, STAND_IN_PREFIX
+from orch_agent.task.open_layers import PLACEHOLDER_PREFIX, POLL_S
 from orch_agent.worker.worker import Worker
 from orch_model.ids import new_id
 from orch_model.services.modes import is_standalone
@@ -93,7 +93,7 @@ class ContainerRoots:
         # Look the task up again, because it may have been removed during the wait.
         root = self._roots.setdefault(key, ContainerRoot(self._task(task_id)))
         if not root.references:
-            root.cleanup.enter_context(self._context.open_layers.hold(key))
+            root.cleanup.enter_context(self._context.open_layers.mark_open(key))
             runs = self._runs(key)
             root.run = runs[0] if runs else None
         root.references += 1
@@ -142,17 +142,17 @@ class ContainerRoots:
         # If the container has just exited, wait until its task has released the layer.
         await _wait_while(lambda: root.run and root.run.uses_layer)
         root.run = None
-        stand_in, dependencies = _stand_in(root.task, self._context.preparer.node())
+        placeholder, dependencies = _placeholder_task(root.task, self._context.preparer.node())
         preparer, runtime = self._context.preparer, self._context.runtime
-        root.cleanup.callback(self._context.records.forget, stand_in.id)
-        root.cleanup.push_async_callback(preparer.release, stand_in)
-        prepared = await preparer.prepare(stand_in, dependencies, files_only=True)
+        root.cleanup.callback(self._context.records.forget, placeholder.id)
+        root.cleanup.push_async_callback(preparer.release, placeholder)
+        prepared = await preparer.prepare(placeholder, dependencies, files_only=True)
         try:
-            await runtime.run(stand_in.id, prepared.request, start=False)
-            if not await self._enter(root, stand_in.id):
+            await runtime.run(placeholder.id, prepared.request, start=False)
+            if not await self._enter(root, placeholder.id):
                 raise RelayFailed("UNAVAILABLE", "the runtime lost the container's files; try again")
         finally:
-            await runtime.delete(stand_in.id)  # The open namespace keeps the mounts in place.
+            await runtime.delete(placeholder.id)  # The open namespace keeps the mounts in place.
 
     async def _enter(self, root: ContainerRoot, container_id: str) -> bool:
         """Opens a container's root directory and mount namespace through /proc, and stores the descriptors in `root`.
@@ -200,17 +200,17 @@ def _is_running(run: TaskController) -> bool:
     return bool(run.status.container.pid) and not run.is_finished
 
 
-def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
+def _placeholder_task(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
     """Returns a placeholder task, with its dependencies, that is used to mount a stopped container's files.
 
     The placeholder has the same mounts as `task`, but is never started. Its secrets and configs are empty.
     """
-    stand_in = copy.deepcopy(task)
-    stand_in.id = STAND_IN_PREFIX + new_id()
-    stand_in.spec.log_driver.Clear()
-    stand_in.spec.log_driver.name = "none"
-    stand_in.spec.ClearField("resources")
-    spec = stand_in.spec.container
+    placeholder = copy.deepcopy(task)
+    placeholder.id = PLACEHOLDER_PREFIX + new_id()
+    placeholder.spec.log_driver.Clear()
+    placeholder.spec.log_driver.name = "none"
+    placeholder.spec.ClearField("resources")
+    spec = placeholder.spec.container
     for setting in _PROCESS_SETTINGS:
         spec.ClearField(setting)
     spec.user = "0:0"
@@ -222,7 +222,7 @@ def _stand_in(task: Task, node: NodeFacts) -> tuple[Task, TaskDependencies]:
         if mount.type == MOUNT_TYPE_TMPFS:
             # The placeholder has no memory limit that would cap the size of the tmpfs.
             mount.tmpfs.size_bytes = defaults.SHM_SIZE_BYTES
-    return stand_in, TaskDependencies(
+    return placeholder, TaskDependencies(
         secrets={use.secret_id: Secret() for use in spec.secrets},
         configs={use.config_id: Config() for use in spec.configs},
     )

@@ -71,7 +71,7 @@ class ContainerCalls:
         reason = "this node has too many open container calls; close some and try again"
         permits = self._connection_permits if kind == "port_forward" else self._permits
         try:
-            with permits.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
+            with permits.acquire(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
                 if kind in FILE_CALLS:
                     await self._files.serve(kind, call, client)
                 else:

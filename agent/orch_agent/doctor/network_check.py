@@ -129,7 +129,7 @@ class NetworkDoctor:
         found = await asyncio.gather(
             self._join(call), local_checks.check_resolvers(), self._check_names(), self._check_network_process(call)
         )
-        result.complaints.extend(finding for findings in found for finding in findings)
+        result.findings.extend(finding for findings in found for finding in findings)
         return result
 
     async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
@@ -232,9 +232,7 @@ class NetworkDoctor:
         forwarded = await self._forwarded(mtus)
         result = calls.NetworkExamineResult()
         narrowest = min((size for size in mtus.values() if size > SMALL_BYTES), default=largest)
-        result.complaints.extend(
-            local_checks.check_mtus(self._assigned_objects(), self._local_node, narrowest, largest)
-        )
+        result.findings.extend(local_checks.check_mtus(self._assigned_objects(), self._local_node, narrowest, largest))
         for address, node in by_address.items():
             result.probes.add(
                 node_id=node.node_id,

@@ -113,7 +113,7 @@ class CdiSpecifications:
 def _read_file(path: Path) -> dict[str, DeviceEdits] | str:
     """Returns the devices of a CDI specification file by qualified name, or the reason why the file is ignored."""
     try:
-        if reason := _distrust(path):
+        if reason := _untrusted_reason(path):
             return reason
         return _parse_file(path.read_bytes(), is_json=path.suffix == ".json")
     except OSError as error:
@@ -128,7 +128,7 @@ def _parse_file(data: bytes, *, is_json: bool) -> dict[str, DeviceEdits] | str:
         return f"not a valid CDI specification: {' '.join(str(error).split())[:300]}"
 
 
-def _distrust(path: Path) -> str:
+def _untrusted_reason(path: Path) -> str:
     """Returns the reason not to trust a CDI specification file, or "" if only root could have written it.
 
     A specification's hooks run as root, so any user who can write the file or a directory above it could become root.

@@ -94,16 +94,18 @@ class BuildServer:
                 while True:
                     connection, _ = await asyncio.get_running_loop().sock_accept(listener)
                     with connection:
-                        await self._hand_over(connection)
+                        await self._pass_to_worker(connection)
             finally:
                 self._socket.unlink(missing_ok=True)
 
-    async def _hand_over(self, connection: socket) -> None:
+    async def _pass_to_worker(self, connection: socket) -> None:
         _, uid, _ = _PEER.unpack(connection.getsockopt(SOL_SOCKET, SO_PEERCRED, _PEER.size))
         log.info("build.requested", uid=uid)
         connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter
         try:
-            await self._workers.hand_over(connection, replace(self._build_settings(for_admin=True), local_uid=str(uid)))
+            await self._workers.start_worker(
+                connection, replace(self._build_settings(for_admin=True), local_uid=str(uid))
+            )
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 

@@ -89,7 +89,7 @@ class ImageWorkers:
         """
         ours, theirs = socket.socketpair()
         with theirs:
-            await self.hand_over(theirs, settings)
+            await self.start_worker(theirs, settings)
         ours.setblocking(False)  # noqa: FBT003 -- positional-only parameter
         reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MESSAGE_BYTES_MAX)
         try:
@@ -102,7 +102,7 @@ class ImageWorkers:
                     while await reader.read(MESSAGE_BYTES_MAX):
                         pass
 
-    async def hand_over(self, connection: socket.socket, settings: BuildSettings | None) -> None:
+    async def start_worker(self, connection: socket.socket, settings: BuildSettings | None) -> None:
         """Forks a new image worker, and passes it the socket on which it serves its job.
 
         The fork server is started if necessary. With `settings`, the job is a build. The caller may close its own copy

@@ -46,7 +46,7 @@ end
 
 -- Returns whether a route is only a fallback that matches the forward-auth address, such as a route with a shorter path
 -- or a catch-all. It must not be asked: many applications answer any path with 200, which would admit everybody.
-local function is_stand_in(host, route_path, route)
+local function is_fallback(host, route_path, route)
   -- Without a final slash, the lookup matches only a route whose path is shorter than route_path.
   if route == routes:lookup(routed_name(host) .. route_path) then return true end
   if route ~= find_route(host, "") then return false end
@@ -77,7 +77,7 @@ core.register_action("route_question", {"http-req"}, function(txn)
   if host ~= txn.sf:req_fhdr("host") or path ~= txn.sf:pathq() then return end
   path = txn.sf:path() -- without the query
   local route = find_route(host, path)
-  if not route or owner_of(route) ~= owner or is_stand_in(host, route_path, route) then return end
+  if not route or owner_of(route) ~= owner or is_fallback(host, route_path, route) then return end
   if route:match(FIELD.redirect) or not may_ask(asking_host, asking_route, host, path, route) then return end
   txn:set_var("txn.route", route)
   txn:set_var("txn.host", host)

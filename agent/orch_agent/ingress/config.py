@@ -198,7 +198,7 @@ CLIENT_ACLS
   # Counts each client's connections and open requests.
   stick-table type ipv6 size 100k expire 10s store conn_cur
   tcp-request connection track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
-  tcp-request connection reject if {{ sc0_conn_cur gt CROWD }}
+  tcp-request connection reject if {{ sc0_conn_cur gt CONNECTION_LIMIT }}
   {front_rules.PROXY_PROTOCOL}
 
   # After a reload, the old process's routes can no longer be updated, so it forwards its clients' requests to the new
@@ -227,7 +227,7 @@ if from_proxy {{ req.hdr(x-forwarded-proto,-1) -i http https }}
 {_FORWARDED}
   http-request track-sc1 var(txn.client),ipmask(32,64) unless from_proxy trusted
   http-request return status 429 content-type text/plain string "too many open requests\n" \
-if {{ sc1_conn_cur gt CROWD }}
+if {{ sc1_conn_cur gt CONNECTION_LIMIT }}
   http-request return status 400 content-type text/plain string "invalid host\n" \
 unless {{ req.fhdr(host) -m reg ^[-.A-Za-z0-9]+(:[0-9]+)?$ }}
   # Rejects requests in which a task could see a different host from the host that is checked here: CONNECT tunnels, and
@@ -317,7 +317,7 @@ defaults route
 if is_plain !redirects || is_plain {{ {route_entry.has("hsts")} }}
   http-request set-var(txn.started) date(0,ms)
   http-request set-var(txn.queued) be_name,map({QUEUE_MAP}) if !redirects
-  http-request deny deny_status 503 if {{ var(txn.queued) -m found }} {{ be_conn gt CROWD }}
+  http-request deny deny_status 503 if {{ var(txn.queued) -m found }} {{ be_conn gt CONNECTION_LIMIT }}
   http-request lua.queue_request if {{ var(txn.queued) -m str {DRAINING} }}
   http-request lua.queue_request if {{ var(txn.queued) -m found }}
   {access_checks.AFTER_QUEUE}
@@ -375,7 +375,7 @@ def _address_acl(name: str, sample: str, subnets: Iterable[str]) -> list[str]:
     return [f"  acl {name} {sample} -m ip {address_pattern(subnet)}" for subnet in subnets]
 
 
-def fixed_files(queue_timeout_ms: int, crowd: int, local_clients: Iterable[str]) -> dict[str, str]:
+def fixed_files(queue_timeout_ms: int, connection_limit: int, local_clients: Iterable[str]) -> dict[str, str]:
     """Returns the content of HAProxy's files that do not depend on the routes, by file name.
 
     These are the main configuration, the Lua scripts and the error pages. The configuration's ``description`` is a
@@ -383,12 +383,12 @@ def fixed_files(queue_timeout_ms: int, crowd: int, local_clients: Iterable[str])
 
     Args:
         queue_timeout_ms: how long a request may wait for its service to have a task.
-        crowd: the limit on one client's connections and open requests, and on one route's queued requests.
+        connection_limit: the limit on one client's connections and open requests, and on one route's queued requests.
         local_clients: the subnets that may use host names in .localhost and .internal, as the node itself can.
     """
     queue_script = route_entry.LUA_FIELDS + _QUEUE_SCRIPT.replace("QUEUE_TIMEOUT_MS", str(queue_timeout_ms))
     access_script = access_checks.script(queue_timeout_ms)
-    main = _MAIN.replace("CROWD", str(crowd))
+    main = _MAIN.replace("CONNECTION_LIMIT", str(connection_limit))
     local = (*_LOOPBACK, *local_clients)
     acls = _address_acl("local_source", "src", local) + _address_acl("local_client", "var(txn.client)", local)
     acls += _address_acl("private_client", "var(txn.client)", _PRIVATE)

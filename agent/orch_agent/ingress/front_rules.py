@@ -43,7 +43,7 @@ acl sends_header var(sess.peer) -m str {BALANCER}
   # to a different network. The replacement is the uplink pool's first address, which no router has.
   tcp-request session set-src ipv4({IPv4Address(UPLINK_POOL)}) if {{ src,map_ip({TRUSTED_MAP}) -m str {NETWORK} }}
   tcp-request session track-sc0 src,ipmask(32,64) unless {{ src,map_ip({TRUSTED_MAP}) -m found }}
-  tcp-request session reject if {{ sc0_conn_cur gt CROWD }}"""
+  tcp-request session reject if {{ sc0_conn_cur gt CONNECTION_LIMIT }}"""
 
 #: The rules that answer a readiness check, and record the time of a successful check.
 READINESS: Final = rf"""http-request return status 200 {TEXT} "ready\n" if {{ path {READY_PATH} }} \

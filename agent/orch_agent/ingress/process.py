@@ -52,7 +52,7 @@ class HaproxyOptions:
     ports: tuple[int, int] = (defaults.HTTP_PORT, defaults.HTTPS_PORT)
     backends: int = defaults.PROXY_BACKENDS
     queue_timeout_ms: int = defaults.ROUTE_QUEUE_TIMEOUT_MS
-    crowd: int = defaults.PROXY_CROWD
+    connection_limit: int = defaults.PROXY_CONNECTION_LIMIT
     start_ms: int = defaults.PROXY_START_MS
     #: The subnets that may use host names in .localhost and .internal, as the node itself can.
     local_clients: tuple[str, ...] = ()
@@ -116,7 +116,7 @@ class HaproxyProcess:
         self.files = HaproxyFiles(directory)
         self._keep_running = keep_running
         self._options = options
-        self._fixed = config.fixed_files(options.queue_timeout_ms, options.crowd, options.local_clients)
+        self._fixed = config.fixed_files(options.queue_timeout_ms, options.connection_limit, options.local_clients)
         #: Why this node cannot serve routes, and what to do about it. Empty if it can.
         self.problem = ""
         self._haproxy: Installation | None = None

@@ -69,7 +69,7 @@ def is_visible(item: Node | Task | Network | Secret | Config) -> bool:
     return isinstance(item, Node) or current_call().caller.may_see(item.team)
 
 
-def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task], teams: TeamsByName) -> None:
+def filter_for_team(result: NodeCallResult, tasks: Iterable[Task], teams: TeamsByName) -> None:
     """Removes from a node call's result, in place, whatever the current caller's team may not see.
 
     That is the volumes, task statistics and usage history of other owners, and the per-item disk usage. Nothing is

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 import grpc.aio
 
 from orch_agent.local_control.relay import relay_locally
-from orch_agent.local_control.scope import hide_other_stacks
+from orch_agent.local_control.scope import filter_for_team
 from orch_agent.local_control.view import LOCAL_KINDS, LocalView, needs_manager, public_object
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_model.volumes.anonymous import creator_key
@@ -106,7 +106,7 @@ class LocalControlService:
         result = await view.calls.handle(request.call)
         if kind == "volume_list" and not result.HasField("error"):
             result.volume_list.ClearField("removed")
-        hide_other_stacks(result, (controller.task for controller in view.controllers.values()), view.teams())
+        filter_for_team(result, (controller.task for controller in view.controllers.values()), view.teams())
         answer = control.NodeResponse(node_id=view.node.id, node_hostname=view.node.description.hostname, result=result)
         return control.CallNodesResponse(answers=[answer])
 

@@ -11,8 +11,8 @@ from weakref import WeakValueDictionary
 
 from orch_agent.logs.log_files import LogReader, TimeSpan, log_files
 from orch_agent.logs.log_records import LogEntry, parse_record
+from orch_agent.logs.log_scheduler import after_time_slice, run_round_robin
 from orch_agent.logs.log_selection import Selection, TailMemory
-from orch_agent.logs.log_turns import after_turn, in_turns
 from orch_agent.logs.log_watcher import LogWatcher
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
@@ -62,14 +62,16 @@ async def stream_records(
     reader = LogReader(path, announced)
     selection = Selection(reader, options, _tail_memory.setdefault(client, TailMemory()))
     try:
-        async for chunk in in_turns(client, selection.existing(will_follow=options.follow and is_finished is not None)):
+        async for chunk in run_round_robin(
+            client, selection.existing(will_follow=options.follow and is_finished is not None)
+        ):
             yield chunk
         if options.follow and is_finished is not None:
             async with aclosing(_follow(reader, selection, is_finished, client)) as chunks:
                 async for chunk in chunks:
                     yield chunk
     finally:
-        after_turn(selection.close)
+        after_time_slice(selection.close)
 
 
 async def _follow(
@@ -88,7 +90,7 @@ async def _follow(
             pause_s = FOLLOW_INTERVAL_S
             # Start watching before reading, so that no write is missed between the two.
             change = None if finished else _watcher.next_change(reader.path.parent)
-            async for chunk in in_turns(client, selection.fresh()):
+            async for chunk in run_round_robin(client, selection.fresh()):
                 if any(entry.skipped for entry in chunk):
                     pause_s = _FLOOD_PAUSE_S
                 yield chunk

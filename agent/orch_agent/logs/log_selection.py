@@ -1,6 +1,6 @@
 """Selects the lines of a log that a request asks for: by tail, time range, stream and search text.
 
-The work is done by generators that can be interrupted frequently, so that `log_turns` can share one thread fairly.
+The work is done by generators that can be interrupted frequently, so that `log_scheduler` can share one thread fairly.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Final
 
 from orch_agent.logs.log_files import Block, LogReader
 from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
+from orch_agent.logs.log_scheduler import Steps
 from orch_agent.logs.log_search import LineFinder, long_records
 from orch_agent.logs.log_times import TimeRange
-from orch_agent.logs.log_turns import Steps
 from orch_model.log_losses import asks_for_history
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions

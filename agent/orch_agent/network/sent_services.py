@@ -101,7 +101,7 @@ class SentServices:
             self._sent.pop(service_id, None)
             self._sources.pop(service_id, None)
 
-    def doubt(self, service_id: str, network_id: str = "") -> None:
+    def invalidate(self, service_id: str, network_id: str = "") -> None:
         """Invalidates the cached state of a service, so that the next `has_changed` returns True.
 
         If `network_id` is given, the service's next patch on that network also contains all its tasks.
@@ -120,7 +120,7 @@ class SentServices:
             if sent is None:
                 continue
             if not sent.version or sent.version != versions.get(service_id):
-                self.doubt(service_id, network_id)
+                self.invalidate(service_id, network_id)
 
     def has_changed(self, service: dispatcher.ServiceEndpoints, assigned: AssignedObjects, node: LocalNode) -> bool:
         """Returns whether a service, or a network or node setting that affects it, has changed since the last call."""

@@ -198,13 +198,13 @@ class NetworkSync:
             service = assigned.services.get(service_id)
             if service is None or rows is not None:
                 # The service has certainly changed, so its tasks need not be hashed.
-                self._services.doubt(service_id)
+                self._services.invalidate(service_id)
             elif not self._services.has_changed(service, assigned, self._local_node):
                 continue
             try:
                 await self._send_service(service_id, service, rows)
             except LinkLost:
-                self._services.doubt(service_id)
+                self._services.invalidate(service_id)
                 raise
             await asyncio.sleep(0)  # Yield to the event loop, in case this service needed no request.
         while self._dirty_peers:
@@ -241,7 +241,7 @@ class NetworkSync:
             for patch in _until_fault(service.service_id, patches):
                 await self._link.call_now(protocol.OP_SERVICE_PATCH, patch)
         except LinkRefused as error:
-            self._services.doubt(service.service_id, attachment.network_id)
+            self._services.invalidate(service.service_id, attachment.network_id)
             self._requests.report_refusal(protocol.OP_SERVICE_PATCH, error)
             return error.kind != Conflict.kind
         return True
@@ -462,7 +462,7 @@ class NetworkSync:
                     self._republish(service_id)
 
     def _republish(self, service_id: str) -> None:
-        self._services.doubt(service_id)
+        self._services.invalidate(service_id)
         self._mark_dirty([service_id])
 
     def close_ports(self) -> None:

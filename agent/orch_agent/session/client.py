@@ -182,7 +182,7 @@ class SessionClient:
             started_at = loop.time()
             address = self._managers.next()
             leader = ""
-            turn_s = 0.0
+            jitter_s = 0.0
             # A reconnect request that arrives during this attempt applies to the next attempt.
             self._reconnect_requested.clear()
             try:
@@ -194,20 +194,20 @@ class SessionClient:
             finally:
                 if self.status.connected:
                     self.status.connected = False
-                    turn_s = self._timing.turn_s()
+                    jitter_s = self._timing.jitter_s()
                     self._reporter.session_ended()
                     self._worker.session_lost()
             log.info("session.ended", manager=address, why=self.status.last_error, leader=leader or "unknown")
             if self._closing.is_set():
                 return
             if self._outdated.is_set():  # The session ended for a new certificate, so the manager has not failed.
-                await self._back_off(turn_s)
+                await self._back_off(jitter_s)
                 continue
             is_redirect = leader not in ("", address)
             if is_redirect and redirected < MAX_REDIRECTS:
                 redirected += 1
                 self._managers.set_leader(leader)
-                await self._back_off(turn_s)  # Add jitter, because a leadership transfer redirects all nodes at once.
+                await self._back_off(jitter_s)  # Add jitter, because a leadership transfer redirects all nodes at once.
                 continue
             redirected = 0
             self._managers.mark_failed(address)

@@ -108,7 +108,7 @@ class RelayServer:
         if not call.client or not kind.startswith("image_"):
             return nullcontext()
         reason = "this node has too many open image transfers and builds; close some and try again"
-        return self._image_permits.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
+        return self._image_permits.acquire(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
     async def _serve_call(self, call: calls.RelayCall, client: ClientStream) -> None:
         scope = ImageScope(call.team, tuple(call.reserved_images))

@@ -94,7 +94,7 @@ class SessionTiming:
         # The manager serves calls in order, so an agent that gives up loses its place and still costs the manager work.
         return defaults.RPC_TIMEOUT_MS / 1000 * (3 if self._has_timed_out else 1) + self._spread_s
 
-    def turn_s(self) -> float:
+    def jitter_s(self) -> float:
         """Returns a random delay (jitter) that keeps the nodes of a large cluster from all connecting at once."""
         return self._random.uniform(0, self._spread_s)
 
@@ -108,7 +108,7 @@ class SessionTiming:
             self.reset_backoff()
         wait_s = self._backoff_ms / 1000 * self._random.uniform(0.5, 1.0)
         self._backoff_ms = min(self._backoff_ms * 2, defaults.AGENT_BACKOFF_LAST_MS)
-        return max(wait_s, self.turn_s())
+        return max(wait_s, self.jitter_s())
 
     def reset_backoff(self) -> None:
         """Resets the reconnect backoff to its shortest value."""

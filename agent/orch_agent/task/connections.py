@@ -17,7 +17,7 @@ from typing import Final
 
 from orch_kernel import KernelError
 from orch_network.kernel.netns import Namespaces
-from orch_runtime.errors import SHORTAGES
+from orch_runtime.errors import EXHAUSTION_ERRNOS
 
 _namespaces: Final = cache(Namespaces)
 _KIND: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
@@ -30,7 +30,7 @@ def _open_socket(namespace: str | None, family: int) -> socket.socket:
         return _namespaces().open_socket(namespace, family, _KIND) if namespace else socket.socket(family, _KIND)
     # Usually the namespace's file still exists, but the namespace is no longer mounted on it.
     except KernelError as error:
-        raise OSError(error.number if error.number in SHORTAGES else errno.ENOENT, str(error)) from error
+        raise OSError(error.number if error.number in EXHAUSTION_ERRNOS else errno.ENOENT, str(error)) from error
 
 
 async def _connect(connection: socket.socket, address: str, port: int) -> None:
@@ -79,7 +79,7 @@ async def connect_to_first(namespace: str | None, addresses: Iterable[str], port
                 cleanup.pop_all()
                 return connection
         except OSError as error:
-            if error.errno in SHORTAGES:
+            if error.errno in EXHAUSTION_ERRNOS:
                 raise
             errors.append(error.errno)
     raise OSError(errors[0], "")

@@ -445,7 +445,7 @@ class TaskController:
         if self._should_stop():
             # Save the desired state, so that a restarted agent recognises the exit as a requested stop.
             self._settings.save(self.task)
-        await self._pod.wait_for_turn()
+        await self._pod.wait_for_target_drain()
         if self.status.state >= types.TASK_STATE_RUNNING and not self.tracker.paused:
             await self.drain.delay_stop(self.task, self.status.container.pid, self._exit)
             if await self._has_exited():

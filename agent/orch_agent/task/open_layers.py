@@ -9,14 +9,14 @@ from typing import Final
 
 POLL_S: Final = 0.02
 #: The ID prefix of a temporary container, which the runtime creates only to mount another container's files.
-STAND_IN_PREFIX: Final = "files-"
+PLACEHOLDER_PREFIX: Final = "files-"
 
 
 class OpenLayers(set[str]):
     """The set of containers, by `container_key`, whose writable layers are open for a file copy."""
 
     @contextmanager
-    def hold(self, key: str) -> Iterator[None]:
+    def mark_open(self, key: str) -> Iterator[None]:
         """Marks a container's writable layer as open for a file copy during the block."""
         self.add(key)
         try:

@@ -149,7 +149,7 @@ class PodLink:
         if state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_SHUTDOWN):
             self.release_target()
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_target_drain(self) -> None:
         """Delays a sidecar's stop while its target, which is also stopping, drains the pod's connections.
 
         Returns at once if the task is not a sidecar, or if its target is not stopping.

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from orch_agent.task.connections import describe_failure
-from orch_runtime.errors import SHORTAGES
+from orch_runtime.errors import EXHAUSTION_ERRNOS
 
 #: A function that connects to a given port of one task, and raises OSError on failure.
 Connector = Callable[[int], Awaitable[socket.socket]]
@@ -68,7 +68,7 @@ async def probe_port(connect: Connector, port: int, path: str, timeout_s: float)
     except TimeoutError:
         failure = f"port {port} did not answer within {timeout_s:g} s"
     except OSError as error:
-        if error.errno in SHORTAGES:
+        if error.errno in EXHAUSTION_ERRNOS:
             raise
         failure = describe_failure(error, port)
     if not status:

@@ -96,7 +96,7 @@ class PoolMonitor:
             return _INTERVAL_S
         self._pool.grow()
         free_bytes = self._pool.free_bytes()
-        can_grow = self._pool.is_file() and not self._pool.growth_problem
+        can_grow = self._pool.is_loopback_image() and not self._pool.growth_problem
         if free_bytes < self._pool.reserve_bytes() and not can_grow:
             self._drop_snapshots()
             return _LONGEST_WAIT_S

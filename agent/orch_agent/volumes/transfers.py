@@ -109,7 +109,7 @@ class VolumeTransfers:
             return nullcontext()
         advice = "try again when one has ended, or ask an admin, who can move more volumes together"
         refusal = RelayFailed("RESOURCE_EXHAUSTED", "it has too many volume transfers", advice)
-        return self._permits.hold(call.client, refusal)
+        return self._permits.acquire(call.client, refusal)
 
     async def _read(self, call: calls.VolumeReadCall, client: ClientStream, inputs: CallerFrames) -> None:
         # This call may mount the pool, which `identity` needs.
@@ -174,7 +174,7 @@ class VolumeTransfers:
                 await client.send(ready)
                 await self._restore(call, directory, client, inputs)
             else:
-                can_grow = call.as_subvolume and self._volumes.pool.is_file()
+                can_grow = call.as_subvolume and self._volumes.pool.is_loopback_image()
                 async with _start(Unpack(str(directory), call.exact, can_grow)) as helper, first_error_group() as group:
                     # Report readiness only once the helper has started, because a move then stops the tasks that mount
                     # the volume.

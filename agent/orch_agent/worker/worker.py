@@ -22,7 +22,7 @@ from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
 from orch_agent.task.context import TaskContext
 from orch_agent.task.controller import TaskController
-from orch_agent.task.open_layers import STAND_IN_PREFIX
+from orch_agent.task.open_layers import PLACEHOLDER_PREFIX
 from orch_agent.task.quota_groups import group_limits
 from orch_agent.task.record import TaskRecord
 from orch_agent.worker import offline_restarts
@@ -460,7 +460,7 @@ class Worker:
         The helper containers are those that were created only to mount the files of another container.
         """
         for container_id in containers:
-            if step_containers.is_abandoned(container_id) or container_id.startswith(STAND_IN_PREFIX):
+            if step_containers.is_abandoned(container_id) or container_id.startswith(PLACEHOLDER_PREFIX):
                 await self._context.runtime.delete_now(container_id)
         await asyncio.to_thread(self._storage.sweep, set(self.controllers))
         self._group.create_task(self._storage.sweep_mounts(self.controllers))

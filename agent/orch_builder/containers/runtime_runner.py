@@ -90,7 +90,7 @@ class RuntimeStepRunner:
         try:
             with self._connect() as client, open(os.devnull, "rb") as null:  # noqa: PTH123
                 try:
-                    outside(lambda: _PIPES.hold(read_fd, write_fd, error_read_fd, error_fd))
+                    outside(lambda: _PIPES.register(read_fd, write_fd, error_read_fd, error_fd))
                     plan = _plan(command, container_id)
                     # If the group runs out of memory, the OOM killer should pick the step rather than a task.
                     if self._quota_group:

@@ -105,12 +105,12 @@ class BuildContext:
     remembered: RememberedDigests | None = None
 
 
-def context_key(owner: str, path: str) -> str:
+def context_key(client_secret: str, path: str) -> str:
     """Returns the key under which the node caches a client's context directory.
 
-    `owner` is a secret of the client, so other clients cannot derive the key.
+    Only the client knows `client_secret`, so other clients cannot derive the key.
     """
-    return hashlib.sha256(f"{owner}\0{path}".encode("utf-8", "surrogateescape")).hexdigest()
+    return hashlib.sha256(f"{client_secret}\0{path}".encode("utf-8", "surrogateescape")).hexdigest()
 
 
 class BuildContextStore:

@@ -20,7 +20,7 @@ class ContextListing(msgspec.Struct, frozen=True):
     """A client's description of a directory that it offers as a build context: its path and its files."""
 
     #: A secret of the client that is part of the directory's cache key on the node. If it is empty, nothing is cached.
-    owner: str = ""
+    client_secret: str = msgspec.field(default="", name="owner")
     #: The directory's path on the client.
     directory: str = msgspec.field(default="", name="folder")
     #: The directory's files, subdirectories and symlinks, as received. `ReceivedContext.compare` validates them unless

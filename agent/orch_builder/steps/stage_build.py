@@ -40,8 +40,8 @@ from orch_model.images.platforms import can_run
 PARALLEL_STAGES_MAX = 4
 #: How long a step waits for another build that is running the same step. The wait is limited because that build's
 #: client may have been suspended.
-_TURN_WAIT_S = 600.0
-_TURN_POLL_S = 0.05
+_STEP_LOCK_TIMEOUT_S = 600.0
+_STEP_LOCK_POLL_S = 0.05
 _QUIET_POLLS = 20
 _KEY_VERSION = 3
 _STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
@@ -248,7 +248,7 @@ class _StageBuild:
         if step := self._imported_step(state, key, used_ns) or self._local_step(local_key, used_ns):
             progress.cached()
             return state.with_step(step, text, key)
-        with self._taking_turns(local_key, progress):
+        with self._step_lock(local_key, progress):
             if step := self._local_step(local_key, used_ns):
                 report_end = progress.cached
             else:
@@ -259,14 +259,14 @@ class _StageBuild:
         return state.with_step(step, text, key)
 
     @contextlib.contextmanager
-    def _taking_turns(self, key: str, progress: StepProgress) -> Iterator[None]:
+    def _step_lock(self, key: str, progress: StepProgress) -> Iterator[None]:
         """Holds the lock for a step's cache key, first waiting for any other build that runs the same step.
 
         The step then runs only once, and both builds continue with the same layer. The block runs without the lock
-        after `_TURN_WAIT_S`, or at once if this stage does not use the node's cache.
+        after `_STEP_LOCK_TIMEOUT_S`, or at once if this stage does not use the node's cache.
         """
         job = self._job
-        deadline_s = time.monotonic() + (_TURN_WAIT_S if self._uses_local_cache else 0)
+        deadline_s = time.monotonic() + (_STEP_LOCK_TIMEOUT_S if self._uses_local_cache else 0)
         for attempt in itertools.count():
             with job.store.steps.try_lock(key) as is_locked:
                 if is_locked or time.monotonic() >= deadline_s:
@@ -274,7 +274,7 @@ class _StageBuild:
                     return
             if attempt == _QUIET_POLLS:
                 progress.output("waiting for another build that runs this step")
-            if job.stop.wait(_TURN_POLL_S):
+            if job.stop.wait(_STEP_LOCK_POLL_S):
                 raise StageStopped("another build step failed")
 
     def _run_step(self, state: StageState, prepared: PreparedStep, progress: StepProgress) -> CachedStep:

@@ -14,7 +14,7 @@ import zstandard
 
 from orch_images.digests import CHUNK_BYTES, ByteSource
 from orch_images.errors import ArchiveRefused, LimitExceeded
-from orch_images.limits import EXPANSION_ALLOWANCE_BYTES, EXPANSION_RATIO, XZ_MEMORY_BYTES, ZSTD_WINDOW_BYTES
+from orch_images.limits import EXPANSION_MARGIN_BYTES, EXPANSION_RATIO, XZ_MEMORY_BYTES, ZSTD_WINDOW_BYTES
 
 _GZIP = b"\x1f\x8b\x08"
 _XZ = b"\xfd7zXZ\x00"
@@ -85,7 +85,7 @@ class _Guarded:
     def read(self, size: int, /) -> bytes:
         data = self._decompress(size)
         self._output_bytes += len(data)
-        if self._output_bytes > EXPANSION_ALLOWANCE_BYTES + EXPANSION_RATIO * self._compressed.read_bytes:
+        if self._output_bytes > EXPANSION_MARGIN_BYTES + EXPANSION_RATIO * self._compressed.read_bytes:
             raise LimitExceeded(
                 f"the archive's {self._kind} data expands to more than {EXPANSION_RATIO} times its size, like a "
                 "compression bomb",

@@ -49,7 +49,7 @@ class FamilyState:
         self._nftables: Nftables
         #: Whether the next flush must check the UDP flows of all published ports. After a restart or a repair, it is
         #: not known which ports have changed.
-        self._doubts_all_ports = False
+        self._must_check_all_ports = False
 
     def update(self, network: Network) -> None:
         """Records the network's current extra subnets and VXLAN port, without changing anything in the kernel."""
@@ -94,7 +94,7 @@ class FamilyState:
         """
         for set_name in (ROUTER_BACKENDS, ROUTER_PUBLISHED):
             self.balancer.learn(self._nftables.elements(limits.TABLE, set_name))
-        self._doubts_all_ports = True
+        self._must_check_all_ports = True
 
     def change(self, changes: Changes) -> None:
         """Applies changes to the elements of the router's nftables sets and maps in one atomic batch.
@@ -134,7 +134,7 @@ class FamilyState:
             self._nftables, {**self.balancer.desired_elements(), ROUTER_ROUTES: self.route_elements}
         )
         if repairs or elements:
-            self._doubts_all_ports = True
+            self._must_check_all_ports = True
         return repairs + [("router-elements", text) for text in elements]
 
     def tracked_addresses(self) -> set[bytes]:
@@ -165,12 +165,12 @@ class FamilyState:
 
         Returns the number of deleted entries.
         """
-        if not self._doubts_all_ports and not self.balancer.redirected_ports:
+        if not self._must_check_all_ports and not self.balancer.redirected_ports:
             return 0
-        ports = None if self._doubts_all_ports else self.balancer.redirected_ports
+        ports = None if self._must_check_all_ports else self.balancer.redirected_ports
         count = conntrack.flush_udp(self._nftables.netlink, self.family, ports, self._is_redirected)
         self.balancer.redirected_ports.clear()
-        self._doubts_all_ports = False
+        self._must_check_all_ports = False
         return count
 
     def _is_redirected(self, original: conntrack.Direction, reply: conntrack.Direction) -> bool:

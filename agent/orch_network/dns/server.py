@@ -20,7 +20,7 @@ from orch_network.datapath.task_namespace import ResolverSockets
 from orch_network.dns import message, zone
 from orch_network.dns.cache import DnsCache
 from orch_network.dns.message import CLASS_ANY, CLASS_IN, Query, Records
-from orch_network.dns.shares import Asker, FairShares
+from orch_network.dns.shares import FairShares, Requester
 from orch_network.dns.upstream import Outcome, Upstream, UpstreamServers
 
 #: The number of UDP queries that are read for one stack in one iteration of the event loop. Once a stack has used up
@@ -55,9 +55,9 @@ class DnsView:
         self.cache = DnsCache(self.zones)
 
     @property
-    def asker(self) -> Asker:
+    def requester(self) -> Requester:
         """The task and its stack, against which its queries and connections count when the node's limits are shared."""
-        return Asker(self.stack_id, self.task_id)
+        return Requester(self.stack_id, self.task_id)
 
 
 @dataclass(slots=True, eq=False)
@@ -152,7 +152,7 @@ class DnsServer:
             client, _ = served.sockets.tcp.accept()
         except OSError:
             return
-        if not self.tcp_connections.make_room(served.view.asker):
+        if not self.tcp_connections.make_room(served.view.requester):
             self._counters.dns("overload")
             client.close()
             return
@@ -193,7 +193,7 @@ class DnsServer:
             send(response or message.build_answer(query, message.SERVFAIL, limit_bytes=limit))
 
         if view.may_forward or view.own_servers:
-            self._upstream.forward(view.asker, self._servers_of(view), query, data, reply, over_tcp=over_tcp)
+            self._upstream.forward(view.requester, self._servers_of(view), query, data, reply, over_tcp=over_tcp)
         else:
             self._counters.dns("not_forwarded")
             send(message.build_answer(query, message.NXDOMAIN, limit_bytes=limit))
@@ -285,7 +285,7 @@ class _TcpConnection:
         self._received = bytearray()
         self._closed = False
         served.connections.add(self)
-        resolver.tcp_connections.take(served.view.asker, self.close)
+        resolver.tcp_connections.take(served.view.requester, self.close)
         loop.watch(client.fileno(), self._on_ready)
         self._last_read_at = time.monotonic()
         self._timer: Timer = loop.after(limits.DNS_TCP_IDLE_S, self._close_if_idle)
@@ -297,7 +297,7 @@ class _TcpConnection:
         self._closed = True
         self._timer.cancel()
         self._served.connections.discard(self)
-        self._resolver.tcp_connections.release(self._served.view.asker, self.close)
+        self._resolver.tcp_connections.release(self._served.view.requester, self.close)
         self._loop.forget(self._socket.fileno())
         self._socket.close()
 

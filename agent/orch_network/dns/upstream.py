@@ -22,7 +22,7 @@ from orch_network import limits
 from orch_network.addresses import parse_address
 from orch_network.dns import message
 from orch_network.dns.message import Query
-from orch_network.dns.shares import Asker, FairShares
+from orch_network.dns.shares import FairShares, Requester
 from orch_network.errors import InvalidRequest
 
 
@@ -102,7 +102,7 @@ class Upstream:
         return self._servers
 
     def forward(
-        self, asker: Asker, servers: UpstreamServers, query: Query, data: bytes, reply: Reply, *, over_tcp: bool
+        self, requester: Requester, servers: UpstreamServers, query: Query, data: bytes, reply: Reply, *, over_tcp: bool
     ) -> None:
         """Forwards a query to the upstream servers, and calls ``reply`` with the response and the outcome.
 
@@ -111,16 +111,16 @@ class Upstream:
         if not servers.addresses:
             reply(None, Outcome.NO_UPSTREAM)
             return
-        if not self._in_flight.make_room(asker):
+        if not self._in_flight.make_room(requester):
             reply(None, Outcome.OVERLOAD)
             return
 
         def finished(response: bytes | None, outcome: Outcome) -> None:
-            self._in_flight.release(asker, exchange.give_way)
+            self._in_flight.release(requester, exchange.preempt)
             reply(response, outcome)
 
         exchange = _Exchange(self._loop, servers, self._port, query, data=data, reply=finished, over_tcp=over_tcp)
-        self._in_flight.take(asker, exchange.give_way)
+        self._in_flight.take(requester, exchange.preempt)
         exchange.start()
 
 
@@ -189,7 +189,7 @@ class _Exchange:
         except (OSError, KernelError):
             self.start()
 
-    def give_way(self) -> None:
+    def preempt(self) -> None:
         """Aborts the forwarded query with the outcome OVERLOAD, to make room for another task's query."""
         self._close()
         self._reply(None, Outcome.OVERLOAD)

@@ -50,7 +50,7 @@ class HostForwarding:
     def _unrecorded_claims(self) -> set[Family]:
         """Guesses for which address families orch has enabled forwarding, if the record is missing."""
         used = (family for family in SYSCTLS if limits.TABLE in self._nftables.for_family(family).tables())
-        return {family for family in used if not self.other_user(family)}
+        return {family for family in used if not self.third_party_use(family)}
 
     def _save(self) -> None:
         self._store.save(_KIND, _KEY, _Record(self._mode, IPv4=IPV4 in self._claimed, IPv6=IPV6 in self._claimed))
@@ -78,10 +78,10 @@ class HostForwarding:
         Forwarding stays on if it is not restricted to orch, or if other software on the host seems to rely on it.
         """
         for family in self._claimed:
-            if self.is_restricted(family) and not self.other_user(family):
+            if self.is_restricted(family) and not self.third_party_use(family):
                 netns.write_sysctl(SYSCTLS[family], "0")
 
-    def other_user(self, family: Family) -> str:
+    def third_party_use(self, family: Family) -> str:
         """Looks for evidence that other software, such as Docker or a VPN, relies on the host's IP forwarding.
 
         Returns a description of the evidence, such as a NAT table or a sysctl file, or "" if there is none.

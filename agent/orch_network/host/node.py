@@ -265,13 +265,13 @@ class HostNetwork:
         with self._nftables.full_repair():
             return [repair for table in self._tables.values() for repair in table.repair()]
 
-    def guard_host_ports(self) -> list[tuple[str, str]]:
+    def refresh_host_ports(self) -> list[tuple[str, str]]:
         """Refreshes the firewall's list of the ports of host servers, which tasks may not use as source ports.
 
         Always returns an empty list of repairs, because it is normal for servers to start and stop.
         """
         for table in self._tables.values():
-            table.guard_host_ports()
+            table.refresh_host_ports()
         return []
 
     def remove_table(self) -> None:
@@ -301,7 +301,7 @@ class HostNetwork:
             if table.has_lost_user_rules:
                 warnings.append(firewall_warnings.lost_user_rules(family))
         for family in filter(self._forwarding.is_restricted, self._tables):
-            if sign := self._forwarding.other_user(family):
+            if sign := self._forwarding.third_party_use(family):
                 warnings.append(firewall_warnings.restricted_forwarding(family, sign))
         if "filter" in legacy_tables(IPV4):
             warnings.append(firewall_warnings.legacy_filter())

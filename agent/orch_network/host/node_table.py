@@ -63,7 +63,7 @@ class NodeTable:
         self._redirected_ports: set[int] = set()
         #: Whether the next flush must check the UDP flows of all ports. This is necessary after a restart, a repair, or
         #: a change of the VXLAN and WireGuard ports.
-        self._doubts_all_ports = True
+        self._must_check_all_ports = True
         self._spare_ports = spare_ports(())
         self._host_ports: set[int] = set()
         self._had_user_rules = False
@@ -165,7 +165,7 @@ class NodeTable:
         Both arguments map set names to elements. If the kernel rejects the change, the whole table is repaired instead.
         """
         if after.get(NODE_DATA_PATH_PORTS):
-            self._doubts_all_ports = True
+            self._must_check_all_ports = True
         batch = self._nftables.batch("change the node's sets")
         for set_name, elements in after.items():
             change_elements(batch, set_name, before[set_name], elements)
@@ -191,12 +191,12 @@ class NodeTable:
         if repairs:
             # NAT rules only see a flow's first packet, so flows that started without them would never recover.
             conntrack.flush_untranslated(self._nftables.netlink, self._family, self._needs_translation)
-            self._doubts_all_ports = True
+            self._must_check_all_ports = True
             self._host_ports.clear()
-        self.guard_host_ports()
+        self.refresh_host_ports()
         return repairs
 
-    def guard_host_ports(self) -> None:
+    def refresh_host_ports(self) -> None:
         """Updates the set of the ports of host servers, which tasks may not use as their source port.
 
         A task that sent from such a port would receive the packets of the server's clients as replies. If a UDP port is
@@ -251,14 +251,14 @@ class NodeTable:
         """
         if self._spare_ports != self._choose_spare_ports():
             self.repair()
-        if not self._doubts_all_ports and not self._redirected_ports:
+        if not self._must_check_all_ports and not self._redirected_ports:
             return 0
-        ports = None if self._doubts_all_ports else self._redirected_ports
-        self.guard_host_ports()
+        ports = None if self._must_check_all_ports else self._redirected_ports
+        self.refresh_host_ports()
         is_stale = partial(self._is_redirected, local_addresses(self._family))
         count = conntrack.flush_udp(self._nftables.netlink, self._family, ports, is_stale)
         self._redirected_ports.clear()
-        self._doubts_all_ports = False
+        self._must_check_all_ports = False
         return count
 
     def _is_redirected(

@@ -172,7 +172,7 @@ def _steps(controller: NetworkController) -> Iterator[Step]:
         partial(_compact, controller),
         partial(_repair_mounts, controller),
         controller.node.repair_table,
-        controller.node.guard_host_ports,
+        controller.node.refresh_host_ports,
         lambda: controller.node.repair_uplinks(controller.routers.values()),
         controller.publisher.retry_reservations,
         controller.parents.remove_stale,

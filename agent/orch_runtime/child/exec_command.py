@@ -13,7 +13,7 @@ from orch_kernel import process as kernel
 from orch_runtime.capabilities import last_capability
 from orch_runtime.child import apparmor, execute, identity, reaper, terminal, userns
 from orch_runtime.child.steps import join_cgroups, set_oom_score
-from orch_runtime.errors import CANNOT_EXECUTE, SHORTAGES, SetupFailed
+from orch_runtime.errors import CANNOT_EXECUTE, EXHAUSTION_ERRNOS, EXHAUSTION_KEY, SetupFailed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def run_exec_child(
     afterwards kills any processes that the command has left behind.
     """
     exit_code = CANNOT_EXECUTE
-    shortages = SHORTAGES
+    exhaustion_errnos = EXHAUSTION_ERRNOS
     try:
         standard = [stdin, stdout, stderr]
         if reap:
@@ -65,7 +65,7 @@ def run_exec_child(
             os.setsid()
         # From here on, the container's own files and limits can cause the other errors, so they no longer show that the
         # node is out of resources.
-        shortages = frozenset({errno.ENFILE})
+        exhaustion_errnos = frozenset({errno.ENFILE})
         uid, gid, groups, home = identity.resolve_user(process["user"])
         host_uid, host_gid = userns.host_owner(process, uid, gid)
         execute.enter_working_directory(process["cwd"], create=False)
@@ -88,14 +88,18 @@ def run_exec_child(
         execute.reset_signals()
         # EAGAIN from execve is not the container's fault, because RLIMIT_NPROC counts the user's processes in all
         # containers.
-        shortages |= {errno.EAGAIN}
+        exhaustion_errnos |= {errno.EAGAIN}
         execute.execute(process["args"], env)
     except BaseException as error:
         if isinstance(error, SetupFailed):
             exit_code = error.exit_code
         message = str(error) if isinstance(error, (SetupFailed, KernelError)) else f"{type(error).__name__}: {error}"
         number = _error_number(error)
-        report = {"exit_code": exit_code, "message": message[:4000], "shortage": number if number in shortages else 0}
+        report = {
+            "exit_code": exit_code,
+            "message": message[:4000],
+            EXHAUSTION_KEY: number if number in exhaustion_errnos else 0,
+        }
         os.write(status, json.dumps(report).encode())
     finally:
         os._exit(exit_code)

@@ -16,6 +16,7 @@ from signal import SIGHUP, SIGKILL
 from orch_kernel.descriptors import P_PIDFD
 from orch_kernel.loop import EDGE_READ
 from orch_runtime.child.reaper import ABORT_SIGNAL
+from orch_runtime.errors import EXHAUSTION_KEY
 from orch_runtime.keeper import start_time
 from orch_runtime.supervisor.files import replace_file
 from orch_runtime.supervisor.output_pipe import OutputPipe
@@ -44,7 +45,7 @@ class RunningCommand:
     def __init__(self, supervisor: Supervisor, pid: int, pidfd: int, status: int, done: Done) -> None:
         self.pid = pid
         #: The errno if the command could not start for lack of processes, descriptors or memory, and otherwise 0.
-        self.shortage = 0
+        self.exhaustion_errno = 0
         self._loop = supervisor.loop
         self._pidfd = pidfd
         self._status = status
@@ -145,7 +146,7 @@ class RunningCommand:
         if report := self.read_report():
             failure = json.loads(report)
             code, output = failure["exit_code"], failure["message"]
-            self.shortage = failure["shortage"]
+            self.exhaustion_errno = failure[EXHAUSTION_KEY]
         for fd in (self._pidfd, self._status):
             if fd >= 0:
                 os.close(fd)
@@ -216,7 +217,7 @@ class StreamingCommand(RunningCommand):
     def drain(self, streams: list[int]) -> None:
         """Keeps reading and discarding a detached command's output, so that the command never blocks on a write."""
         self._streams = streams
-        self._pipes.hold(*streams)
+        self._pipes.register(*streams)
         for fd in streams:
             if fd in self._pipes.channels:
                 self._readers.append(OutputPipe(self._loop, self._pipes, fd, lambda data, _at_end: len(data)))

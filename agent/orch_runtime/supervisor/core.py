@@ -190,7 +190,7 @@ class Supervisor:
 
     def _hold_input(self, container: Container, fd: int) -> None:
         container.input_fd = fd
-        self.pipes.hold(fd)
+        self.pipes.register(fd)
         self.store.put(names.INPUT_PREFIX + container.id, [fd])
 
     def release_input(self, container: Container) -> None:

@@ -102,7 +102,7 @@ class Execs:
         streams = {"stdout": output_writer, "stderr": output_writer}
         pipes = self._supervisor.pipes
         try:
-            pipes.hold(output)
+            pipes.register(output)
             pid, pidfd = self._fork(container, confined, streams, status_writer, is_streaming=False, reap=reap)
         except BaseException:
             pipes.close(output, status)
@@ -113,11 +113,11 @@ class Execs:
 
         def on_done(result: dict[str, object]) -> None:
             self._captured -= Counter([container])  # Subtracting a Counter also removes the entry when it reaches zero.
-            hit_own_limit = command.shortage == errno.EAGAIN and self._is_full(container)
-            if not command.shortage or hit_own_limit:
+            hit_own_limit = command.exhaustion_errno == errno.EAGAIN and self._is_full(container)
+            if not command.exhaustion_errno or hit_own_limit:
                 done(result)
             else:
-                refuse(SupervisorRefused(f"the node is short of resources: {os.strerror(command.shortage)}"))
+                refuse(SupervisorRefused(f"the node is short of resources: {os.strerror(command.exhaustion_errno)}"))
 
         command = RunningCommand(self._supervisor, pid, pidfd, status, on_done)
         command.collect(output, limit)

@@ -85,7 +85,7 @@ class OutputPipe:
         take: Callable[[bytes, bool], int],
         is_congested: Callable[[], bool] = lambda: False,
     ) -> None:
-        pipes.hold(fd)
+        pipes.register(fd)
         self._loop = loop
         self._fd = fd
         self._channel = pipes.channels[fd]

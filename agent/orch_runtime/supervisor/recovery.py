@@ -169,7 +169,7 @@ def _restore_input(supervisor: Supervisor, container: Container) -> None:
             return
         supervisor.store.put(names.INPUT_PREFIX + container.id, held)
     container.input_fd = held[0]
-    supervisor.pipes.hold(held[0])
+    supervisor.pipes.register(held[0])
     if container.has_terminal and container.log is not None:
         container.log.follow_terminal(held[0])
 
@@ -237,7 +237,7 @@ def _watch_orphan(supervisor: Supervisor, container: Container) -> None:
 
 def _drop_stale(supervisor: Supervisor) -> None:
     for name, descriptors in supervisor.store.restored.items():
-        supervisor.pipes.hold(*descriptors)
+        supervisor.pipes.register(*descriptors)
         supervisor.pipes.drop_stored(supervisor.store, name, descriptors)
         supervisor.pipes.close(*descriptors)
     supervisor.store.restored.clear()

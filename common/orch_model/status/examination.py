@@ -50,7 +50,7 @@ class Examination:
         failed = {
             node_id
             for node_id, result in self.opened.items()
-            if any(complaint.subject == "overlay" for complaint in result.complaints)
+            if any(finding.subject == "overlay" for finding in result.findings)
         }
         eligible = {node.node_id for node in self.nodes if node.answers and node.data_path_address}
         return (eligible & self.opened.keys()) - failed

@@ -106,7 +106,7 @@ def _local_findings(examination: Examination, quoted: Collection[str]) -> list[D
     """
     reporters: dict[_Complaint, list[str]] = {}
     for node_id, result in (*examination.opened.items(), *examination.probed.items()):
-        for each in result.complaints:
+        for each in result.findings:
             if each.what not in quoted:
                 complaint = _Complaint(each.subject, each.what, each.why, each.advice, each.note)
                 reporters.setdefault(complaint, []).append(examination.name(node_id))
@@ -126,7 +126,7 @@ def _forwarding(examination: Examination) -> tuple[list[Diagnosis], set[str]]:
         forwards_nothing = bool(reached) and not any(probe.forwarded for probe in reached)
         if node_id not in eligible or not forwards_nothing:
             continue
-        notes = [each for each in examination.opened[node_id].complaints if each.subject == "firewall"]
+        notes = [each for each in examination.opened[node_id].findings if each.subject == "firewall"]
         quoted |= {note.what for note in notes}
         why = "; ".join(note.what for note in notes) or "the node drops forwarded packets"
         advice = "allow forwarding from and to the interfaces orn-* in its firewall"

@@ -104,7 +104,7 @@ class BackupApi:
             raise out_of_scope(caller.team, subject_of(repository))
         settings = records.require_settings(self._store, what)
         warnings: list[str] = []
-        with self._permits.hold(caller.share, _too_many(what)):
+        with self._permits.acquire(caller.share, _too_many(what)):
             backups = await self._steps.list_backups(what, settings, repository, warnings)
         return ListBackupsResponse(
             records=[record for record in visible if record.id == repository],
@@ -176,7 +176,7 @@ class BackupApi:
         outputs = _Outputs(caller.team)
 
         async def limited() -> None:
-            with outputs.noting_errors(), self._permits.hold(caller.share, _too_many(what)):
+            with outputs.noting_errors(), self._permits.acquire(caller.share, _too_many(what)):
                 await work(outputs)
 
         task = self._runner.start(what, limited)

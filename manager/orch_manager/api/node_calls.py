@@ -8,7 +8,7 @@ from orch_manager.api.threads import in_thread
 from orch_manager.api.usage import drop_foreign_usage
 from orch_manager.api.volume_calls import VolumeCalls
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.ownership import hide_other_stacks
+from orch_manager.authorization.ownership import filter_for_team
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.state.logins import add_credentials
@@ -45,7 +45,7 @@ async def call_nodes(
         await in_thread(store, partial(drop_foreign_usage, store, responses))
     if current_call().caller.team:
         for response in responses:
-            await in_thread(store, partial(hide_other_stacks, store, response.result))
+            await in_thread(store, partial(filter_for_team, store, response.result))
     return CallNodesResponse(answers=responses)
 
 

@@ -91,7 +91,7 @@ def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate
     return lambda item: _is_visible(reader, caller, item) and matches(item)
 
 
-def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
+def filter_for_team(reader: StoreReader, result: NodeCallResult) -> None:
     """Removes other owners' volumes, task statistics and usage from a node's response, in place.
 
     It changes nothing unless the current caller is a member of a team.

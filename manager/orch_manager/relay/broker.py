@@ -138,7 +138,7 @@ class RelayBroker:
         call.client = caller.share
         refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
         self._permits.limit = _MAX_RELAYS + _RELAYS_PER_NODE * len(self._registry.sessions)
-        with self._permits.hold(call.client, refusal):
+        with self._permits.acquire(call.client, refusal):
             relay = Relay(self._registry.ids.new(), node_id, call, session.is_closed)
             self._relays[relay.relay_id] = relay
             try:

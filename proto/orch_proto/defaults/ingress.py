@@ -308,7 +308,7 @@ TEAM_SERVERS: Final = _group.add(
     "limit",
     "each pair of a route and a task is a server in every proxy",
 )
-PROXY_CROWD: Final = _group.add(
+PROXY_CONNECTION_LIMIT: Final = _group.add(
     "open connections and requests per client, and queued requests per route",
     4000,
     "count",

@@ -331,7 +331,7 @@ async def test_private_names_answer_only_their_clients(harness: Harness) -> None
 
 
 @patch("orch_agent.ingress.config._MAX_THREADS", 1)  # with several, a limit may be hit a request early
-@with_harness(crowd=6)
+@with_harness(connection_limit=6)
 async def test_floods(harness: Harness) -> None:
     """One client cannot use up the proxy, and neither can the requests that wait for one route."""
     await harness.assign("web", SHOP, tasks=["web"])

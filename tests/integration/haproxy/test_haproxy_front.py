@@ -161,7 +161,7 @@ async def test_self_check_from_a_balancers_range(harness: Harness) -> None:
 
 @patch("orch_agent.ingress.config._MAX_THREADS", 1)  # with several, a limit may be hit a request early
 @pytest.mark.slow
-@with_harness(crowd=3)
+@with_harness(connection_limit=3)
 async def test_each_client_of_a_balancer_has_its_limit(harness: Harness) -> None:
     """One client's flood does not close the balancer's other connections."""
     harness.assigned.ingress = BALANCED

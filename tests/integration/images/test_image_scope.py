@@ -48,7 +48,7 @@ def test_layer_holds_only_what_its_digest_covers(tmp_path: Path) -> None:
 @pytest.mark.parametrize("compress", [gzip.compress, lzma.compress, zstandard.compress])
 def test_compression_bomb_is_stopped(compress: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     """Above the allowance, the limit applies to the compression ratio."""
-    monkeypatch.setattr(compression, "EXPANSION_ALLOWANCE_BYTES", 1024)
+    monkeypatch.setattr(compression, "EXPANSION_MARGIN_BYTES", 1024)
 
     def round_trip(data: bytes) -> bytes:
         source = compression.open_decompressed(io.BytesIO(compress(data)))[1]

@@ -220,7 +220,7 @@ def test_without_its_pool_a_volume_is_missing(tmp_path: Path, host_kind: str) ->
         store = start(host, options)
         create(store)
         create(store, "old")
-        assert not store.pool.is_file()
+        assert not store.pool.is_loopback_image()
         disk.unmount()
         store = start(host, options)
         assert store.inspect("db").is_missing
@@ -244,7 +244,7 @@ def test_volumes_on_btrfs_need_no_file(tmp_path: Path) -> None:
         assert "not a directory on btrfs" in start(host, PoolOptions(Path("/proc"))).pool.problem()
         store = start(host)
         create(store)
-        assert not store.pool.is_file()
+        assert not store.pool.is_loopback_image()
         assert subvolume_count(store) == 1
 
 

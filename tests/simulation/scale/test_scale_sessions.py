@@ -90,7 +90,7 @@ def test_a_new_leader_waits_for_agents_that_follow_a_frozen_one(count: int) -> N
     """Even if the cluster has just halved, and a second dead manager is tried first."""
     timing = attached(2 * count)[1]["node0"]
     left_s = timing.heartbeat_sent(timing.heartbeat_due_s)
-    backoff_s = max(timing.turn_s() for _ in range(100)) + 0.2
+    backoff_s = max(timing.jitter_s() for _ in range(100)) + 0.2
     successor = Liveness(IdSource())
     successor.expect_first_heartbeats(names(count), 0.0)
     assert left_s + backoff_s + timing.attach_wait_s(is_connected=False) + backoff_s < successor.check_at_s

@@ -20,7 +20,7 @@ def take_all(permits: FairPermits, held: ExitStack, client: str) -> int:
     count = 0
     with suppress(OverflowError):
         while count < 1000:
-            held.enter_context(permits.hold(client, OverflowError()))
+            held.enter_context(permits.acquire(client, OverflowError()))
             count += 1
     return count
 

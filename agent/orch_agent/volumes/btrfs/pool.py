@@ -83,9 +83,9 @@ class Pool:
 
     def exists(self) -> bool:
         """Returns whether the node has a pool, mounted or not."""
-        return self.is_file() or self.path.is_symlink() or (self.path / _VOLUMES).is_dir()
+        return self.is_loopback_image() or self.path.is_symlink() or (self.path / _VOLUMES).is_dir()
 
-    def is_file(self) -> bool:
+    def is_loopback_image(self) -> bool:
         """Returns whether the pool is a loopback image: a btrfs file system in a file on a loop device."""
         return self._image.path.exists()
 
@@ -112,7 +112,7 @@ class Pool:
             return self.is_mounted()
         with self._lock:
             try:
-                if self.is_file() and not self._is_released:
+                if self.is_loopback_image() and not self._is_released:
                     self._mount_file()
                 elif self.path.is_symlink():
                     self._follow_directory()
@@ -167,7 +167,7 @@ class Pool:
         with self._lock, self._growth_lock:
             self.tidy()
             self._is_released = True
-            if self.is_file():
+            if self.is_loopback_image():
                 self._image.unmount()
 
     def _require_usable(self) -> None:
@@ -184,7 +184,7 @@ class Pool:
             if os.statvfs(self.path).f_flag & os.ST_RDONLY:  # btrfs makes itself read-only after an I/O error.
                 raise VolumeError("its pool has become read-only", "see dmesg there, fix the cause, and reboot")
             return
-        if self.is_file():
+        if self.is_loopback_image():
             why = f"its pool {self._image.path} is not mounted ({self._mount_problem or 'it was unmounted'})"
             raise VolumeError(why, "see dmesg there; orchd keeps trying")
         advice = f"mount that file system, or remove {self.path} if it is lost for good"
@@ -233,7 +233,7 @@ class Pool:
         return True
 
     def _remove(self) -> None:
-        if self.is_file():
+        if self.is_loopback_image():
             self._image.unmount()
             self._image.path.unlink()
             self.path.rmdir()
@@ -264,7 +264,7 @@ class Pool:
         The image grows only as far as the host's disk allows. A failure is not raised, but stored in `growth_problem`.
         Does nothing for a pool that is not a loopback image.
         """
-        if not self.is_file():
+        if not self.is_loopback_image():
             return
         with self._growth_lock:
             if not self.is_mounted():
@@ -297,7 +297,7 @@ class Pool:
         """
         if not self.is_mounted():
             self.prepare()
-        spare_bytes = self._image.spare_bytes() if self.is_file() else 0
+        spare_bytes = self._image.spare_bytes() if self.is_loopback_image() else 0
         # A loopback image never shrinks, so it must not grow for something that cannot fit.
         if needed_bytes <= self.free_bytes() + spare_bytes:
             self.grow(needed_bytes)

@@ -26,7 +26,7 @@ TCP_SYN = "tcp flags & (syn | ack) == syn"
 FAILS_REVERSE_PATH = "fib saddr . iif oif 0"
 #: The packet priority with which the host labels VXLAN packets that do not come from a node, so that routers drop them.
 #: Unlike a mark, the priority stays on a packet that enters a router's namespace.
-STRANGER_PRIORITY = "6863:726f"
+NON_NODE_PRIORITY = "6863:726f"
 
 
 def is_uplink_host(family: Family, host: int) -> str:

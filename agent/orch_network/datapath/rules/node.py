@@ -11,9 +11,9 @@ from orch_network.addresses import IPV4, IPV6, Family
 from orch_network.datapath.rules.matches import (
     FAILS_REVERSE_PATH,
     FROM_ROUTERS,
+    NON_NODE_PRIORITY,
     NOT_FROM_ROUTERS,
     NOT_TO_ROUTERS,
-    STRANGER_PRIORITY,
     TCP_SYN,
     TO_ROUTERS,
     is_uplink_host,
@@ -98,14 +98,14 @@ def _routes(family: Family) -> list[Rule]:
 
 
 def _input(family: Family) -> list[Rule]:
-    from_stranger = _vxlan_from_stranger(family)
+    from_non_node = _vxlan_from_non_node(family)
     rules = [
         # Match the VNI too, because other software may use the same UDP port with other VNIs.
-        Rule("only nodes may send VXLAN to orch's networks", f"{from_stranger} {VNI} @overlay_vnis drop"),
+        Rule("only nodes may send VXLAN to orch's networks", f"{from_non_node} {VNI} @overlay_vnis drop"),
         # On a virtual link, one buffer can hold several datagrams, and a rule sees only the first VNI.
         Rule(
             "label other VXLAN of strangers, so that routers drop it",
-            f"{from_stranger} meta priority set {STRANGER_PRIORITY}",
+            f"{from_non_node} meta priority set {NON_NODE_PRIORITY}",
         ),
     ]
     if family is IPV4:
@@ -123,7 +123,7 @@ def _input(family: Family) -> list[Rule]:
         rules.append(
             Rule(
                 "label VXLAN behind extension headers, so that routers drop it",
-                f"ip6 nexthdr != udp {_TO_OVERLAY_PORT} meta priority set {STRANGER_PRIORITY}",
+                f"ip6 nexthdr != udp {_TO_OVERLAY_PORT} meta priority set {NON_NODE_PRIORITY}",
             )
         )
     return rules
@@ -131,14 +131,14 @@ def _input(family: Family) -> list[Rule]:
 
 def _forward(family: Family) -> list[Rule]:
     ip = ip_keyword(family)
-    from_stranger = _vxlan_from_stranger(family)
+    from_non_node = _vxlan_from_non_node(family)
     rules = [
         Rule(
-            "once masqueraded, a stranger's VXLAN would pass for this node's", f"{from_stranger} {ip} daddr @peers drop"
+            "once masqueraded, a stranger's VXLAN would pass for this node's", f"{from_non_node} {ip} daddr @peers drop"
         ),
         # The rule above is not enough, because nodes have other addresses besides those in the set of peers. Nor is the
         # router's own rule, which may still block the previous VXLAN port.
-        Rule("tasks may not send VXLAN to any address", f"{FROM_ROUTERS} {from_stranger} drop"),
+        Rule("tasks may not send VXLAN to any address", f"{FROM_ROUTERS} {from_non_node} drop"),
         Rule("only this node may reach the targets of routes", f"{_to_route_targets(family)} drop"),
         # This also stops a flow that began while a firewall reload had deleted the table.
         Rule(
@@ -209,5 +209,5 @@ def _to_route_targets(family: Family) -> str:
     return f"{TO_ROUTERS} {ip_keyword(family)} daddr {is_uplink_host(family, ROUTE_HOST)}"
 
 
-def _vxlan_from_stranger(family: Family) -> str:
+def _vxlan_from_non_node(family: Family) -> str:
     return f"{_TO_OVERLAY_PORT} {ip_keyword(family)} saddr != @peers"

@@ -11,7 +11,7 @@ from orch_network.datapath.rules.matches import (
     FAILS_REVERSE_PATH,
     FROM_TASKS,
     FROM_UPLINK,
-    STRANGER_PRIORITY,
+    NON_NODE_PRIORITY,
     TO_OVERLAY,
     TO_TASKS,
     TO_UPLINK,
@@ -91,7 +91,7 @@ def _forged_sources(router: RouterSettings) -> list[Rule]:
     rules = []
     if router.family is IPV6:  # for IPv4, the kernel's rp_filter checks this
         rules.append(Rule("a task may send only from its own address", f"{FROM_TASKS} {FAILS_REVERSE_PATH} drop"))
-    rules.append(Rule("VXLAN that the node has labelled as a stranger's", f"meta priority {STRANGER_PRIORITY} drop"))
+    rules.append(Rule("VXLAN that the node has labelled as a stranger's", f"meta priority {NON_NODE_PRIORITY} drop"))
     return rules
 
 

@@ -70,8 +70,8 @@ def choose_node(pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:
             nodes.infos[node_id].veto = ""
 
 
-def _place_as(task: Task, stand_in: Task, nodes: NodeSet, now_ms: int) -> Placement:
-    placements = place([stand_in], nodes, now_ms).placements
+def _place_as(task: Task, placeholder: Task, nodes: NodeSet, now_ms: int) -> Placement:
+    placements = place([placeholder], nodes, now_ms).placements
     return replace(placements[0], task=task) if placements else Placement(task, "", "its service has a reconcile error")
 
 
@@ -138,7 +138,7 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
     members = {main.service_name: main}
     for sidecar in running_members(reader, service)[1:]:
         name = sidecar.spec.annotations.name
-        task = live.get(name) or _stand_in(sidecar, members, now_ms)
+        task = live.get(name) or _placeholder_task(sidecar, members, now_ms)
         if task is None:
             continue
         pod.append(task)
@@ -161,14 +161,14 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
         reason = f"waiting for {missing or main.service_name}, which is in its pod"
         return [Placement(task, "", reason, awaits_stop=True) for task in pending.values()]
     placements = place_pod(pod, nodes, now_ms)
-    for stand_in in (task for task in pod if task.id not in pending):
-        nodes.drop_task(stand_in.id)
+    for placeholder in (task for task in pod if task.id not in pending):
+        nodes.drop_task(placeholder.id)
     if not placements[0].node_id and _fits_without_old_pod(reader, pod, nodes, now_ms):
         placements = [replace(item, awaits_stop=True, blocked_by_old_task=item.task is main) for item in placements]
     return [placement for placement in placements if placement.task.id in pending]
 
 
-def _stand_in(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
+def _placeholder_task(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
     """Returns a placeholder for the task that a sidecar will get in a pod, or None if it will get none.
 
     The scheduler includes the placeholder, because the pod's node must also be eligible for a sidecar that starts

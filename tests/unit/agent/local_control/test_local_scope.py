@@ -6,7 +6,7 @@ import contextvars
 
 import pytest
 
-from orch_agent.local_control.scope import check_local_scope, hide_other_stacks, is_event_visible, is_visible
+from orch_agent.local_control.scope import check_local_scope, filter_for_team, is_event_visible, is_visible
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.volumes.anonymous import TEAM_LABEL, anonymous_name
 from orch_proto import control_pb2 as control
@@ -63,7 +63,7 @@ def test_results_omit_other_owners(team_member: contextvars.Context) -> None:
         stats.task_stats.stats.add(task_id=task.id)
         usage.usage.series.add(service_id=task.service_id)
     for result in (volumes, stats, usage):
-        team_member.run(hide_other_stacks, result, TASKS, TEAMS)
+        team_member.run(filter_for_team, result, TASKS, TEAMS)
     assert [volume.name for volume in volumes.volume_list.volumes] == ["shop_data", anonymous]
     assert [sample.task_id for sample in stats.task_stats.stats] == ["t-shop"]
     assert [series.service_id for series in usage.usage.series] == ["s-shop"]

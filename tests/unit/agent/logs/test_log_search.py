@@ -20,8 +20,8 @@ from orch_agent.logs import log_files, log_search, log_selection, log_times
 from orch_agent.logs.log_files import LogReader
 from orch_agent.logs.log_reader import stream_records
 from orch_agent.logs.log_records import LineJoiner, LogEntry, parse_record
+from orch_agent.logs.log_scheduler import Steps, run_round_robin
 from orch_agent.logs.log_selection import Selection
-from orch_agent.logs.log_turns import Steps, in_turns
 from orch_proto import defaults
 from orch_proto.node_pb2 import LogsOptions
 from orch_rpc.errors import InvalidArgument
@@ -163,7 +163,7 @@ def test_endless_searches_block_nobody_and_end_with_their_callers(tmp_path: Path
     async def scenario() -> None:
         stalled = stream_records(tmp_path / "log", options(), None, "bob")
         await anext(stalled)
-        searches = [asyncio.ensure_future(anext(in_turns("eve", endless(number)))) for number in range(1000)]
+        searches = [asyncio.ensure_future(anext(run_round_robin("eve", endless(number)))) for number in range(1000)]
         await asyncio.sleep(0)
         assert await search() == 600
         assert 0 < len(turns) < len(searches)

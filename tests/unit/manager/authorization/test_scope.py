@@ -6,7 +6,7 @@ import contextvars
 
 import pytest
 
-from orch_manager.authorization.ownership import hide_other_stacks
+from orch_manager.authorization.ownership import filter_for_team
 from orch_manager.authorization.scope import TeamScope, rechecked
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.labels import NAMESPACE_LABEL
@@ -129,7 +129,7 @@ def test_node_responses_omit_other_stacks() -> None:
     context = contextvars.copy_context()
     context.run(calling_as, TEAM_MEMBER)
     for result in (volumes, stats, usage):
-        context.run(hide_other_stacks, state, result)
+        context.run(filter_for_team, state, result)
     assert [series.service_id for series in usage.usage.series] == ["shop_web"]
     assert [volume.name for volume in volumes.volume_list.volumes] == ["shop_a"]
     assert [sample.task_id for sample in stats.task_stats.stats] == ["shop_a"]

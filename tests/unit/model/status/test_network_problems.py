@@ -140,7 +140,7 @@ def test_identical_errors_are_merged() -> None:
 def test_a_firewall_is_a_note_until_it_does_harm() -> None:
     """A dropping firewall chain is a note, unless it explains why tasks cannot reach external hosts."""
     examination = healthy()
-    examination.opened["a"].complaints.append(
+    examination.opened["a"].findings.append(
         NodeFinding(subject="firewall", what="chain f drops", why="by policy", note=True)
     )
     assert only(examination).is_note
@@ -154,7 +154,7 @@ def test_identical_problems_are_merged() -> None:
     """Identical problems are merged into one finding that lists all affected nodes."""
     examination = healthy()
     for name in "ab":
-        examination.opened[name].complaints.add(subject="resolver", what="no names", why="silence", advice="mend it")
+        examination.opened[name].findings.add(subject="resolver", what="no names", why="silence", advice="mend it")
     assert only(examination).names == ("a", "b")
 
 

@@ -7,24 +7,24 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_network.dns.shares import Asker, FairShares
+from orch_network.dns.shares import FairShares, Requester
 
 
-@given(st.lists(st.builds(Asker, st.sampled_from(["", "a"]), st.sampled_from("0123456789")), min_size=12))
-def test_a_stack_gets_and_keeps_its_share(others: list[Asker]) -> None:
+@given(st.lists(st.builds(Requester, st.sampled_from(["", "a"]), st.sampled_from("0123456789")), min_size=12))
+def test_a_stack_gets_and_keeps_its_share(others: list[Requester]) -> None:
     """One task gets a third of the limit, however many tasks two other stacks have."""
     shares, held = FairShares(12, 8), Counter[str]()
 
-    def ask(asker: Asker) -> None:
+    def ask(requester: Requester) -> None:
         def end() -> None:
-            shares.release(asker, end)
-            held[asker.stack_id] -= 1
+            shares.release(requester, end)
+            held[requester.stack_id] -= 1
 
-        if shares.make_room(asker):
-            shares.take(asker, end)
-            held[asker.stack_id] += 1
+        if shares.make_room(requester):
+            shares.take(requester, end)
+            held[requester.stack_id] += 1
 
-    for asker in others + 4 * [Asker("b", "only")] + others:
-        ask(asker)
+    for requester in others + 4 * [Requester("b", "only")] + others:
+        ask(requester)
         assert shares.used == held.total() <= 12
     assert held["b"] == 4

@@ -34,14 +34,14 @@ def resolve(name: str, stack: str, *zones: zone.Zone) -> list[str] | None:
     "name",
     ["db", "tasks.db", "1.db", "db.public", "blog_db", "blog_db.public", "blog_db.1.taskblog", "api.example.com"],
 )
-def test_aliases_and_host_names_stay_within_the_guests_stack(name: str, asker: str) -> None:
+def test_aliases_and_host_names_stay_within_the_guests_stack(name: str, requester: str) -> None:
     """Other stacks never get the guest's address, whether or not the real owner of the name exists yet."""
     public = network("public", service("shop_web", "shop", GUEST, name, "db", hostname=name, guest=True))
-    assert resolve(name, asker, public) is None
-    assert zone.srv_targets([public], f"_80._tcp.{name}", asker) is None
+    assert resolve(name, requester, public) is None
+    assert zone.srv_targets([public], f"_80._tcp.{name}", requester) is None
     assert resolve(name, "shop", public) == [GUEST]
     public.put(service("blog_db", "blog", MEMBER, "db", "api.example.com"))
-    assert resolve(name, asker, public) == [MEMBER]
+    assert resolve(name, requester, public) == [MEMBER]
 
 
 @pytest.mark.parametrize("name", ["shop_web", "tasks.shop_web", "1.shop_web", "shop_web.public", "shop_web.1.taskshop"])
