@@ -169,8 +169,10 @@ class Authorization(Interceptor):
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
             request_type = type(handler.request_deserializer(b""))
-            guard = _Guard(self._policy, method, behaviour, request_type, many_requests=handler.request_streaming)
-            return guard.stream if inspect.isasyncgenfunction(behaviour) else guard.single
+            authorized = _AuthorizedHandler(
+                self._policy, method, behaviour, request_type, many_requests=handler.request_streaming
+            )
+            return authorized.stream if inspect.isasyncgenfunction(behaviour) else authorized.single
 
         return with_behaviour(handler, wrap, deserializer=bytes)
 
@@ -234,7 +236,7 @@ class _CheckedStream:
         return await self._admit(data) if isinstance(data, bytes) else data
 
 
-class _Guard:
+class _AuthorizedHandler:
     """Wraps a gRPC handler for one call: authorises the caller and its requests, and writes the audit entry."""
 
     def __init__(

@@ -42,7 +42,7 @@ def owner_name(key: str) -> str:
     return key.partition("/")[2]
 
 
-def may_decide_for(forward_auth_owner: str, service: Service) -> bool:
+def may_authenticate_for(forward_auth_owner: str, service: Service) -> bool:
     """Returns whether a forward-auth service of the given owner may authenticate requests to `service`.
 
     A forward-auth service sees the clients' cookies and decides who gets in, so it must belong to the administrators or
@@ -113,7 +113,7 @@ def assigned_access_rules(service: Service) -> dict[str, AssignedAccessRules]:
             # has.
             assigned[host].password_salt = hashlib.sha256(rules.basic_auth_id.encode()).hexdigest()[:_SALT_LENGTH]
         # Check again, because either service may have moved to another team.
-        if may_decide_for(stored.forward_auth_owner, service):
+        if may_authenticate_for(stored.forward_auth_owner, service):
             assigned[host].forward_auth_owner = stored.forward_auth_owner
             assigned[host].forward_auth_route_path = stored.forward_auth_route_path
     return assigned

@@ -94,7 +94,7 @@ class ForwardAuthTargets:
         return self._routes[service.id]
 
 
-def why_not_asked(host: str, protected: Service, target: ForwardAuthTarget) -> tuple[str, str] | None:
+def forward_auth_refusal(host: str, protected: Service, target: ForwardAuthTarget) -> tuple[str, str] | None:
     """Returns (cause, advice) if the proxy will refuse to call a host's forward-auth service, or else None.
 
     The host then admits nobody. The caller has already checked that `target`, the route that the forward-auth address
@@ -126,7 +126,7 @@ def why_not_asked(host: str, protected: Service, target: ForwardAuthTarget) -> t
     return None
 
 
-def hides_sign_in(host: str, rules: AccessRules, route: Route) -> bool:
+def blocks_sign_in_pages(host: str, rules: AccessRules, route: Route) -> bool:
     """Returns whether a host's access rules also block the sign-in pages of its own forward-auth service.
 
     That happens if `route`, the forward-auth service's route, is on the same host and not in `public_paths`.

@@ -9,12 +9,12 @@ from typing import Final
 from orch_model.ingress.access_rules import (
     REBIND_ADVICE,
     assigned_routes,
-    may_decide_for,
+    may_authenticate_for,
     owner_key,
     owner_name,
     owner_team,
 )
-from orch_model.ingress.forward_auth import ForwardAuthTarget, ForwardAuthTargets, why_not_asked
+from orch_model.ingress.forward_auth import ForwardAuthTarget, ForwardAuthTargets, forward_auth_refusal
 from orch_model.ingress.syntax import route_name
 from orch_model.services.modes import is_stopped, start_command
 from orch_model.services.task_counts import count_tasks
@@ -89,7 +89,7 @@ def _forward_auth_trouble(
     """Returns (cause, advice) if a host's forward-auth service cannot answer, or None if it can."""
     stored = protected.protected_hosts[host]
     subject = f"its forward-auth address {stored.access_rules.forward_auth}"
-    if not may_decide_for(owner_key(target.service) if target else stored.forward_auth_owner, protected):
+    if not may_authenticate_for(owner_key(target.service) if target else stored.forward_auth_owner, protected):
         return (
             f"{subject} belongs to another team",
             "Use a forward-auth service of the same team, or of the administrators.",
@@ -101,7 +101,7 @@ def _forward_auth_trouble(
     if owner_key(found) != stored.forward_auth_owner:
         cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the rules were set"
         return cause, f"If that may decide who enters, {REBIND_ADVICE}."
-    if refusal := why_not_asked(host, protected, target):
+    if refusal := forward_auth_refusal(host, protected, target):
         cause, advice = refusal
         return cause, f"{advice[0].upper()}{advice[1:]}."
     return _task_trouble(snapshot, found)

@@ -438,8 +438,8 @@ class _Check:
         may_lack_tasks = is_waiting(service) or is_job(service)
         if may_lack_tasks or len(self._live) >= self._expected_tasks():
             return None
-        suits_no_node = is_global(service) and service.HasField("global_nodes") and not self._desired
-        if suits_no_node:
+        matches_no_node = is_global(service) and service.HasField("global_nodes") and not self._desired
+        if matches_no_node:
             return Finding(
                 "placement",
                 "has no suitable node",

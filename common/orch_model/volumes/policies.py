@@ -134,7 +134,7 @@ def _standby_problems(spec: VolumeSpec) -> Iterator[tuple[str, str]]:
 
 
 def _failover_problems(spec: VolumeSpec) -> Iterator[tuple[str, str]]:
-    least_ms = spec.standby_ms + defaults.FAILOVER_LOSS_ALLOWANCE_MS
+    least_ms = spec.standby_ms + defaults.FAILOVER_LOSS_MARGIN_MS
     if not spec.standby_ms:
         yield "", "it needs a standby to switch to: add standby: 1m"
     elif spec.failover.max_loss_ms < least_ms:

@@ -32,12 +32,12 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.ingress.access_rules import (
     REBIND_ADVICE,
     forward_auth_host,
-    may_decide_for,
+    may_authenticate_for,
     owner_key,
     owner_name,
     owner_team,
 )
-from orch_model.ingress.forward_auth import ForwardAuthTargets, hides_sign_in, why_not_asked
+from orch_model.ingress.forward_auth import ForwardAuthTargets, blocks_sign_in_pages, forward_auth_refusal
 from orch_model.ingress.passwords import parse_passwords
 from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.ingress.syntax import wildcard_of
@@ -281,7 +281,7 @@ def _admit(
     if forward_auth_host(rules) == forward_auth_host(present.access_rules):
         return bound_access_rules(targets, service, rules, present)
     routed = targets.owner(rules)
-    if routed and not may_decide_for(routed, service):
+    if routed and not may_authenticate_for(routed, service):
         subject = f"the forward-auth service {rules.forward_auth}"
         why = f"{subject} belongs to another team, which would see the cookies of {route.host}"
         raise FailedPrecondition(
@@ -321,9 +321,9 @@ def _unusable_forward_auth(after: StoreReader, hosts: Iterable[str]) -> Iterator
         if target is None or owner_key(target.service) != stored.forward_auth_owner:
             continue
         protected = next(each for each in claimants(after, host) if host in each.protected_hosts)
-        if trouble := why_not_asked(host, protected, target):
+        if trouble := forward_auth_refusal(host, protected, target):
             yield f"{host} admits nobody, because {': '.join(trouble)}"
-        elif hides_sign_in(host, stored.access_rules, target.route):
+        elif blocks_sign_in_pages(host, stored.access_rules, target.route):
             advice = f"if users sign in there, add {target.route.path} to `public_paths`"
             yield f"{host} also protects its forward-auth service: {advice}"
 

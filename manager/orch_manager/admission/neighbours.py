@@ -92,7 +92,7 @@ def check_team_subnets(reader: StoreReader, team: str, spec: NetworkSpec, what: 
             raise PermissionDenied(what, why, "leave out the subnet, or have an admin create and share the network")
 
 
-def reliance_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[str]:
+def team_dependency_warnings(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[str]:
     """Returns a warning for each team that controls something which the administrators' service specs use.
 
     This covers networks, secrets, configs, images, volumes and host directories.

@@ -43,12 +43,12 @@ _LEASE: Final = (
     f"a quorum of the managers for {defaults.LEASE_MS // 1000} s"
 )
 _NO_STANDBY: Final = "{} will no longer have a standby"
-_GOES_ON: Final = (
+_COPY_NOTICE: Final = (
     "The tasks are stopped for that. It continues after the deploy has finished, "
     "and orch status lists it until it is done"
 )
-_TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_GOES_ON}"
-_TO_PLAIN: Final = f"{{}} will be copied to a plain directory. {_GOES_ON}"
+_TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_COPY_NOTICE}"
+_TO_PLAIN: Final = f"{{}} will be copied to a plain directory. {_COPY_NOTICE}"
 
 
 def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list[str]:

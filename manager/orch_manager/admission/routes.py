@@ -85,8 +85,8 @@ def admit_routes(
         # Cached, because every route of a host may name the same certificate.
         problem_of = cache(partial(_certificate_problem, reader, request))
         for claim in new:
-            if rival := after.rival(claim):
-                raise FailedPrecondition(what, *_conflict(claim, rival, request), route=route_name(claim.route))
+            if existing := after.find_conflict(claim):
+                raise FailedPrecondition(what, *_conflict(claim, existing, request), route=route_name(claim.route))
             if claim.route.certificate_id:
                 warnings += _check_certificate(problem_of, claim, before, what, request)
                 _check_same_certificate(claim, after, what)
@@ -108,20 +108,20 @@ def owner_after(reader: StoreReader, spec: ServiceSpec, current: Service | None,
     return Owner("stack", stack, request.team) if stack else Owner("service", spec.annotations.name, request.team)
 
 
-def _conflict(claim: Claim, rival: Claim, request: RequestContext) -> tuple[str, str]:
+def _conflict(claim: Claim, existing: Claim, request: RequestContext) -> tuple[str, str]:
     """Returns the reason and the advice for the error about a route that conflicts with an existing route.
 
     The existing route's owner and host are named only if the caller may see that owner.
     """
     subject = f"cannot route {route_name(claim.route)} to service {claim.service}"
-    if rival.owner == claim.owner:
-        remove = f"remove {rival.service} with --prune" if request.stack else "remove one of them"
-        return f"{subject}: service {rival.service} has that route", f"{remove}, or give one a path"
-    if not current_call().caller.may_see(rival.owner.team):
+    if existing.owner == claim.owner:
+        remove = f"remove {existing.service} with --prune" if request.stack else "remove one of them"
+        return f"{subject}: service {existing.service} has that route", f"{remove}, or give one a path"
+    if not current_call().caller.may_see(existing.owner.team):
         return f"{subject}: it belongs to another stack", "choose another host, or ask an admin"
-    owner = f"{rival.owner.kind} {rival.owner.name}"
-    host = "the host" if rival.route.host == claim.route.host else f"it overlaps with {rival.route.host}, which"
-    if rival.is_leaving:
+    owner = f"{existing.owner.kind} {existing.owner.name}"
+    host = "the host" if existing.route.host == claim.route.host else f"it overlaps with {existing.route.host}, which"
+    if existing.is_leaving:
         return f"{subject}: {host} belongs to {owner} until its release has ended", "wait, or choose another host"
     return f"{subject}: {host} belongs to {owner}", f"choose another host, or remove it from {owner} first"
 

@@ -21,7 +21,7 @@ from typing import Any
 from orch_manager.admission.autoscale import keep_count
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
-from orch_manager.admission.neighbours import check_team_ports, reliance_warnings
+from orch_manager.admission.neighbours import check_team_ports, team_dependency_warnings
 from orch_manager.admission.permissions import TeamPermissions, set_team_constraints
 from orch_manager.admission.pods import admit_pods
 from orch_manager.admission.ports import PortCheck
@@ -131,7 +131,7 @@ def completed_spec(
     return spec
 
 
-def respelled(spec: ServiceSpec, current: Service | None) -> ServiceSpec:
+def normalized_to_stored(spec: ServiceSpec, current: Service | None) -> ServiceSpec:
     """Returns a stack service's new spec, with the parts that are equivalent to the stored spec in their stored form.
 
     `orch deploy` and `docker stack deploy` express the same file differently, and this lets either client redeploy a
@@ -273,7 +273,7 @@ def _admit_for_owner(
         if any(mate.team != team for mate in pod_services(reader, Service(spec=spec, team=team))):
             why = f"{mention(spec)} would be in a pod with a service of another owner"
             raise FailedPrecondition(what, why, "deploy the members of a pod in one stack")
-    return [] if team else [*reliance_warnings(reader, specs), *socket_warnings(reader, specs)]
+    return [] if team else [*team_dependency_warnings(reader, specs), *socket_warnings(reader, specs)]
 
 
 def _release_warnings(writes: Sequence[ServiceWrite], models: Sequence[Service | None]) -> Iterator[str]:

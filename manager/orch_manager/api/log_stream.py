@@ -197,7 +197,7 @@ class LogStream:
                 outputs = relay.outputs()
                 last_line_s = now_s()
                 while True:
-                    async with asyncio.timeout(_patience_s(source.call, now_s() - last_line_s)):
+                    async with asyncio.timeout(_batch_timeout_s(source.call, now_s() - last_line_s)):
                         output = await anext(outputs, None)
                     if output is None:
                         break
@@ -278,7 +278,7 @@ class LogStream:
         return node.status.state == NODE_STATE_READY or self._targets.may_grow
 
 
-def _patience_s(call: LogsCall, since_last_line_s: float) -> float | None:
+def _batch_timeout_s(call: LogsCall, since_last_line_s: float) -> float | None:
     """Returns the timeout in seconds for a node's next batch of log lines.
 
     The result is None when tasks are followed, because they may be silent for any length of time.

@@ -31,7 +31,7 @@ async def call_nodes(
         OrchError: the node is unknown, or a call about volumes is refused.
     """
     call = request.call
-    if answer := await volumes.give_up(call, request.node):
+    if answer := await volumes.remove_lost_copy(call, request.node):
         return CallNodesResponse(answers=[answer])
     only = resolve(store, Node, request.node) if request.node else None
     nodes = await _recipients(store, calls, request, only)

@@ -9,7 +9,7 @@ from orch_manager.admission.access_rules import declare_access_rules
 from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
-from orch_manager.admission.services import ServiceWrite, admit_services, respelled
+from orch_manager.admission.services import ServiceWrite, admit_services, normalized_to_stored
 from orch_manager.api.object_checks import check_spec, check_version
 from orch_manager.api.references import check_not_removed
 from orch_manager.api.stacks.membership import StackMembership
@@ -80,7 +80,7 @@ def write_spec(
     if rollback:
         members = [Member(spec, service), *rollbacks_of_mates(transaction, service, what)]
     else:
-        spec = copy_spec(respelled(spec, service))
+        spec = copy_spec(normalized_to_stored(spec, service))
         # Use the stored pod revision, because another member of the pod may have changed during the request.
         spec.task.pod_revision = service.spec.task.pod_revision
         members = [Member(spec, service)]

@@ -13,7 +13,7 @@ from typing import Any
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.routes import RequestContext
-from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, normalized_to_stored
 from orch_manager.admission.standalone import model_of
 from orch_manager.admission.volume_policies import (
     drop_policy_labels,
@@ -67,7 +67,7 @@ async def prepare_service(
         team = current.team if current else owner_of_new(store, Service, spec)
         if team:
             drop_chosen_pins(spec.task.container, (model or Service()).spec.task.container)
-        write = ServiceWrite(copy_spec(respelled(spec, current)), current)
+        write = ServiceWrite(copy_spec(normalized_to_stored(spec, current)), current)
         return spec, admit_services(store, [write], what, RequestContext(clock.unix_ms(), team))
 
     def login(image: str) -> RegistryLogin | None:

@@ -93,7 +93,7 @@ class VolumeCalls:
         failed = {response.node_id for response in failures}
         return await self._calls.call_all([node for node in nodes if node.id not in failed], call) + failures
 
-    async def give_up(self, call: NodeCall, node: str) -> NodeResponse | None:
+    async def remove_lost_copy(self, call: NodeCall, node: str) -> NodeResponse | None:
         """Handles a call to remove a volume's copy that was lost with a removed node, by deleting its record.
 
         `node` is the name or ID that the node had. Returns a successful response on that node's behalf, or None for any
@@ -208,7 +208,7 @@ class VolumeCalls:
         """Schedules the deletion of a volume's standby and snapshots, if a removal has left the volume no copies."""
         snapshots = self.inventory.snapshots
         if not copies_of(self._store, name):
-            snapshots.give_up(name, snapshots.nodes_with_snapshots(name))
+            snapshots.delete_all(name, snapshots.nodes_with_snapshots(name))
 
     def _accept_leftover(self, name: str, responses: list[NodeResponse]) -> None:
         """Lets the removal of a volume succeed on nodes that have only leftover snapshots of it.
@@ -220,7 +220,7 @@ class VolumeCalls:
         for response in responses:
             is_leftover = response.node_id in snapshots.nodes_with_snapshots(name) and not copies_of(self._store, name)
             if response.result.error.code == "NOT_FOUND" and is_leftover:
-                snapshots.give_up(name, [response.node_id])
+                snapshots.delete_all(name, [response.node_id])
                 response.result.ClearField("error")
                 response.result.volume_remove.SetInParent()
 

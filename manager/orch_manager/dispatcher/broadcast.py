@@ -57,8 +57,8 @@ class Broadcaster:
         self._orders = 0
         self._may_delay = True
         #: Cleared while the next broadcast should wait for more assignment changes.
-        self._is_ripe = asyncio.Event()
-        self._is_ripe.set()
+        self._batch_ready = asyncio.Event()
+        self._batch_ready.set()
         self._queue: deque[AgentSession] = deque()
         self._has_queue = asyncio.Event()
         #: Set once every queued session has been woken.
@@ -87,15 +87,15 @@ class Broadcaster:
         This is for a task that has stopped serving: nodes lose the requests that they send to it until they are told.
         """
         self._may_delay = False
-        self._is_ripe.set()
+        self._batch_ready.set()
 
     def note_backlog(self, has_backlog: bool) -> None:  # noqa: FBT001 -- a callback
         """Records whether the control loops have a backlog. If so, the next broadcast waits to batch more changes."""
         has_few_orders = self._orders < _BATCHED_ORDERS * len(self._sessions)
         if has_backlog and has_few_orders and self._may_delay:
-            self._is_ripe.clear()
+            self._batch_ready.clear()
         else:
-            self._is_ripe.set()
+            self._batch_ready.set()
 
     def enqueue(self, sessions: Iterable[AgentSession]) -> None:
         """Queues sessions to be woken to send their assignments, as soon as few enough others are sending."""
@@ -123,7 +123,7 @@ class Broadcaster:
                 await asyncio.sleep(_LINGER_S * len(self._sessions))
                 if self._node_ids:
                     delay_s = min(max(_DELAY_S * len(self._sessions), _SHORTEST_DELAY_S), _LONGEST_DELAY_S)
-                    await wait_for_event(self._is_ripe, delay_s)
+                    await wait_for_event(self._batch_ready, delay_s)
                 self._orders = 0
                 self._may_delay = True
                 self._is_wanted.clear()

@@ -37,7 +37,7 @@ class _Request(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Debt:
+class _PendingRounds:
     """The draining rounds that one node has not confirmed yet."""
 
     rounds: deque[_Round] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))
@@ -54,22 +54,22 @@ class DrainTracker:
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
         self._number = 0
-        self._debts: dict[str, _Debt] = {}
+        self._pending_rounds: dict[str, _PendingRounds] = {}
         #: The nodes that may still send traffic to any task, each with the number of the round that it must confirm to
         #: rule that out.
-        self._doubted: dict[str, int] = {}
-        #: When each node in `_doubted` was first asked for that confirmation.
+        self._unsynced: dict[str, int] = {}
+        #: When each node in `_unsynced` was first asked for that confirmation.
         self._asked_s: dict[str, float] = {}
         #: The round whose confirmation lets each task stop, by task ID. An entry lasts only while some node has yet to
         #: confirm it.
         self._round_of: WeakValueDictionary[str, _Round] = WeakValueDictionary()
 
     @property
-    def debtors(self) -> Collection[str]:
+    def unconfirmed_nodes(self) -> Collection[str]:
         """The IDs of the nodes that have yet to confirm the removal of some task from their load balancers."""
-        return self._debts.keys()
+        return self._pending_rounds.keys()
 
-    def doubt(self, node_ids: Collection[str]) -> None:
+    def mark_unsynced(self, node_ids: Collection[str]) -> None:
         """Makes the draining of every task wait for these nodes, until they confirm their current assignments.
 
         This is for nodes whose load balancers may contain tasks from outside their current topics. A new leader does
@@ -78,18 +78,18 @@ class DrainTracker:
         """
         self._add_round((), node_ids)
         for node_id in node_ids:
-            self._doubted[node_id] = self._number
+            self._unsynced[node_id] = self._number
             self._asked_s.pop(node_id, None)
 
     def start(self, task_ids: Collection[str], followers: set[str]) -> set[str]:
         """Starts waiting for nodes to confirm that they have removed these tasks from their load balancers.
 
         The removal must already be published. Returns the IDs of the nodes that must confirm it: `followers`, which
-        subscribe to the tasks' topic, and the nodes passed to `doubt` that are still in doubt.
+        subscribe to the tasks' topic, and the nodes passed to `mark_unsynced` that have not confirmed yet.
         """
         for node_id in [key for key, at_s in self._asked_s.items() if self._now_s() > at_s + _DOUBT_S]:
-            del self._doubted[node_id], self._asked_s[node_id]
-        node_ids = followers | self._doubted.keys()
+            del self._unsynced[node_id], self._asked_s[node_id]
+        node_ids = followers | self._unsynced.keys()
         self._add_round(task_ids, node_ids)
         return node_ids
 
@@ -105,9 +105,9 @@ class DrainTracker:
         added = _Round(self._number, task_ids, len(node_ids))
         self._round_of.update(dict.fromkeys(task_ids, added))
         for node_id in node_ids:
-            if node_id not in self._debts:
-                self._debts[node_id] = _Debt()
-            self._debts[node_id].rounds.append(added)
+            if node_id not in self._pending_rounds:
+                self._pending_rounds[node_id] = _PendingRounds()
+            self._pending_rounds[node_id].rounds.append(added)
 
     def mark_sent(self, node_id: str, number: int) -> bool:
         """Records that assignment set `number` will tell a node about all draining tasks so far.
@@ -115,14 +115,14 @@ class DrainTracker:
         Returns whether the set must ask for a confirmation, which is so if the node has a round that it has not been
         asked about.
         """
-        debt = self._debts.get(node_id)
-        if debt is None:
+        pending = self._pending_rounds.get(node_id)
+        if pending is None:
             return False
-        latest = debt.rounds[-1].number
-        if debt.asked and debt.asked[-1].round_number == latest:
+        latest = pending.rounds[-1].number
+        if pending.asked and pending.asked[-1].round_number == latest:
             return False
-        debt.asked.append(_Request(number, latest))
-        if node_id in self._doubted:
+        pending.asked.append(_Request(number, latest))
+        if node_id in self._unsynced:
             self._asked_s.setdefault(node_id, self._now_s())
         return True
 
@@ -131,35 +131,35 @@ class DrainTracker:
 
         Returns the IDs of the draining tasks that may now stop.
         """
-        debt = self._debts.get(node_id)
-        if debt is None:
+        pending = self._pending_rounds.get(node_id)
+        if pending is None:
             return []
         latest = 0
-        while debt.asked and debt.asked[0].set_number <= number:
-            latest = debt.asked.popleft().round_number
+        while pending.asked and pending.asked[0].set_number <= number:
+            latest = pending.asked.popleft().round_number
         return self._settle(node_id, latest)
 
     def session_started(self, node_id: str) -> None:
         """Forgets the confirmations requested in a node's previous session, so that its new session asks again."""
-        if node_id in self._debts:
-            self._debts[node_id].asked.clear()
+        if node_id in self._pending_rounds:
+            self._pending_rounds[node_id].asked.clear()
 
     def node_gone(self, node_id: str) -> list[str]:
         """Stops waiting for a node that is down or removed. Returns the IDs of the draining tasks that may now stop."""
         return self._settle(node_id, self._number)
 
     def _settle(self, node_id: str, latest: int) -> list[str]:
-        if (debt := self._debts.get(node_id)) is None:
+        if (pending := self._pending_rounds.get(node_id)) is None:
             return []
         free: list[str] = []
-        while debt.rounds and debt.rounds[0].number <= latest:
-            settled = debt.rounds.popleft()
+        while pending.rounds and pending.rounds[0].number <= latest:
+            settled = pending.rounds.popleft()
             settled.waiting -= 1
             if not settled.waiting:
                 free += (task_id for task_id in settled.task_ids if self._round_of.get(task_id) is settled)
-        if self._doubted.get(node_id, 0) <= latest:
-            self._doubted.pop(node_id, None)
+        if self._unsynced.get(node_id, 0) <= latest:
+            self._unsynced.pop(node_id, None)
             self._asked_s.pop(node_id, None)
-        if not debt.rounds:
-            del self._debts[node_id]
+        if not pending.rounds:
+            del self._pending_rounds[node_id]
         return free

@@ -79,7 +79,7 @@ class Distributor:
 
     async def run(self) -> None:
         """Watches the store and sends the changes to the agents, until cancelled at the end of the leader's term."""
-        self.drains.doubt([node.id for node in self.store.all(Node) if node.status.state != NODE_STATE_DOWN])
+        self.drains.mark_unsynced([node.id for node in self.store.all(Node) if node.status.state != NODE_STATE_DOWN])
         self.resync()
         try:
             with self.store.watch(*_WATCHED) as watch:
@@ -140,7 +140,7 @@ class Distributor:
         self.broadcaster.request(self.sessions)
         for session in self.sessions.values():
             session.assignments.mark_everything()
-        for node_id in {*self.drains.debtors, *self.feed.audiences.of([EVERYONE])}:
+        for node_id in {*self.drains.unconfirmed_nodes, *self.feed.audiences.of([EVERYONE])}:
             self._forget_if_gone(node_id)
 
     def _observe(self, event: Event) -> None:
@@ -224,7 +224,9 @@ class Distributor:
         feed = self.feed
         node_ids = feed.audiences.of(feed.news) | feed.moved_from
         feed.news.clear()
-        self.drains.doubt([each for each in feed.moved_from if task_states.node_is_up(self.store.get(Node, each))])
+        self.drains.mark_unsynced(
+            [each for each in feed.moved_from if task_states.node_is_up(self.store.get(Node, each))]
+        )
         feed.moved_from = set()
         rounds: dict[Topic | None, list[str]] = {}
         while self._to_drain:

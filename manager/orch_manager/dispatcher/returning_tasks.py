@@ -13,7 +13,7 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import has_lost_its_copy
+from orch_manager.state.volume_copies import has_unavailable_volume
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.canary import has_canary
@@ -65,7 +65,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
     if task.node_id != node.id or task.desired_state != task_states.SHUTDOWN or task_states.is_terminal(task):
         return False
     service = transaction.get(Service, task.service_id)
-    if service is None or service.pending_delete or has_lost_its_copy(transaction, task):
+    if service is None or service.pending_delete or has_unavailable_volume(transaction, task):
         return False
     if is_standalone(service):
         is_current = is_current_run(task, service) and service.spec.standalone_state == task_states.RUNNING

@@ -58,7 +58,7 @@ def add_targets(
     # could answer, so its remaining tasks are used.
     last_resort = _targets(routes_among(moving), ports_among(moving))
     for spec_version, spec in specs.items():
-        guessed = last_resort | _by_analogy(usual, own[spec_version])
+        guessed = last_resort | _infer_targets(usual, own[spec_version])
         found = {name: target for name, target in guessed.items() if name not in exclusive} | own[spec_version]
         # Nodes get only the differences. Port 0 keeps a route or port away from this revision.
         differing = (name for name in usual if found.get(name) != usual[name])
@@ -75,7 +75,7 @@ def _targets(routes: Iterable[Route], ports: Iterable[PortConfig]) -> _Targets:
     return targets | {port_name(port): _Target(port.protocol or PORT_PROTOCOL_TCP, port.target_port) for port in ports}
 
 
-def _by_analogy(usual: _Targets, own: _Targets) -> _Targets:
+def _infer_targets(usual: _Targets, own: _Targets) -> _Targets:
     """Infers the container ports on which a revision can serve routes and published ports that it does not declare.
 
     `usual` has the service's current targets, and `own` has the targets that the revision declares. A route or port

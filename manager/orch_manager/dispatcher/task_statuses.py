@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.state import job_starts, task_states
-from orch_manager.state.volume_copies import has_lost_its_copy, has_started, local_volumes, record_starts
+from orch_manager.state.volume_copies import has_started, has_unavailable_volume, local_volumes, record_starts
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -174,7 +174,9 @@ def adoption_problem(transaction: Transaction, node_id: str, replacement: Replac
         slot_problem = _slot_problem(transaction, old)
         if not slot_problem and not has_just_ended:
             slot_problem = _address_problem(transaction, old)
-    volume_problem = "its volume is being moved or has been replaced" if has_lost_its_copy(transaction, old) else ""
+    volume_problem = (
+        "its volume is being moved or has been replaced" if has_unavailable_volume(transaction, old) else ""
+    )
     return slot_problem or volume_problem or _resource_problem(transaction, old)
 
 
@@ -194,7 +196,9 @@ def _resource_problem(transaction: Transaction, old: Task) -> str:
     node = transaction.get(Node, old.node_id)
     if node is None or not (old.assigned_resources or old.assigned_devices):
         return ""
-    withdrawn = set() if task_states.should_run(old) else {rival.id for rival in _competing_tasks(transaction, old)}
+    withdrawn = (
+        set() if task_states.should_run(old) else {competitor.id for competitor in _competing_tasks(transaction, old)}
+    )
     others = [task for task in transaction.find(Task, node_id=node.id) if is_on_node(task) and task.id not in withdrawn]
     if hardware_of(old.assigned_devices) & hardware_of(each for task in others for each in task.assigned_devices):
         return "its devices were given to another task"
@@ -211,12 +215,15 @@ def _slot_problem(transaction: Transaction, old: Task) -> str:
     node = transaction.get(Node, old.node_id)
     if node is None or (node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(old)):
         return "its node is drained"
-    rivals = _competing_tasks(transaction, old)
-    if any(first_violated(constraints_of(rival.spec), node) for rival in rivals):
+    competitors = _competing_tasks(transaction, old)
+    if any(first_violated(constraints_of(competitor.spec), node) for competitor in competitors):
         return "its node no longer meets the constraints"
-    if not rivals:
+    if not competitors:
         return "its slot was removed"
-    if any(rival.status.state >= task_states.RUNNING or rival.spec_version != old.spec_version for rival in rivals):
+    if any(
+        competitor.status.state >= task_states.RUNNING or competitor.spec_version != old.spec_version
+        for competitor in competitors
+    ):
         return "its slot was given to another task"
     return ""
 
@@ -333,10 +340,10 @@ def apply_report(
     return taken
 
 
-def _withdraw(transaction: Transaction, rivals: Iterable[Task]) -> None:
+def _withdraw(transaction: Transaction, competitors: Iterable[Task]) -> None:
     """Shuts down the leader's own replacement tasks, which are not running yet, in favour of an agent's replacement."""
-    for rival in rivals:
-        edited = transaction.edit(Task, rival.id)
+    for competitor in competitors:
+        edited = transaction.edit(Task, competitor.id)
         edited.desired_state = task_states.SHUTDOWN
         edited.status.message = "the original node has already filled its slot"
         transaction.update(edited)

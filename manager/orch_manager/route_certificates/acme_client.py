@@ -113,7 +113,7 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
         except (OSError, HTTPException):
             return False
 
-    def ask_in_turn() -> None:
+    def ask_round_robin() -> None:
         with suppress(IndexError):  # The queue is empty, so no node is left to ask.
             while time.monotonic() < deadline_s:
                 node = waiting.popleft()
@@ -125,7 +125,7 @@ def _wait_for_nodes(order: Order, thumbprint: str) -> None:
 
     # A socket timeout does not end a response that trickles in slowly, so these are daemon threads that can be
     # abandoned.
-    threads = [threading.Thread(target=ask_in_turn, daemon=True) for _ in order.nodes[:_SELF_CHECKS_AT_ONCE]]
+    threads = [threading.Thread(target=ask_round_robin, daemon=True) for _ in order.nodes[:_SELF_CHECKS_AT_ONCE]]
     for thread in threads:
         thread.start()
     for thread in threads:

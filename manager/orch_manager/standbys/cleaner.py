@@ -78,7 +78,7 @@ class SnapshotCleaner:
         for node_id in list(self.nodes_with_snapshots(volume)):
             self.note(node_id, [volume])
 
-    def give_up(self, volume: str, node_ids: Iterable[str]) -> None:
+    def delete_all(self, volume: str, node_ids: Iterable[str]) -> None:
         """Deletes all snapshots that a volume has now on some of its nodes, because a user has removed the volume."""
         for node_id in list(node_ids):
             self._removed_at_ms[node_id, volume] = self._registry.clock.unix_ms()

@@ -80,7 +80,7 @@ class _Plan:
     images: frozenset[UsedImage]
     is_on_btrfs: bool
     #: Why the tasks could not start on any of the suitable nodes now.
-    shortage: LastingFailure | None
+    placement_failure: LastingFailure | None
 
 
 async def keep_standbys(parts: StandbyParts) -> None:
@@ -247,14 +247,14 @@ class _Runner:
         copies = [copy for each in group.volumes for copy in usable_copies(reader, each)]
         standby = max((copy.standby for copy in copies), key=lambda each: each.snapshot_id, default=VolumeStandby())
         suitable: list[str] | OrchError
-        shortage = None
+        placement_failure = None
         try:
             schedule.require_no_outage(reader, _what(group), standby, self._clock.unix_ms())
-            suitable, shortage = self._suitable_nodes(group)
+            suitable, placement_failure = self._suitable_nodes(group)
         except OrchError as error:
             suitable = error
         is_on_btrfs = all(copy.is_subvolume for copy in copies)
-        return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, shortage)
+        return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, placement_failure)
 
     def _suitable_nodes(self, group: StandbyGroup) -> tuple[list[str], LastingFailure | None]:
         """Falls back to nodes without room for the tasks. Room can be made after an outage, but a standby cannot."""
@@ -330,7 +330,7 @@ class _Runner:
                 if streams.failed_node == node_name(self._store, target):
                     attempts.add_refusal(target, error, self._clock.unix_ms())
                 return error
-        if failure := plan.shortage or self._images.failure(target, plan.images):
+        if failure := plan.placement_failure or self._images.failure(target, plan.images):
             standby.failure.CopyFrom(failure)
             standby.failure.since_unix_ms = group.standby.failure.since_unix_ms or standby.taken_at_unix_ms
         await self._write(_what(group), partial(record_standby, group=group, standby=standby))

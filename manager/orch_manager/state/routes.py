@@ -105,7 +105,7 @@ class Claims:
         """Returns any one claim on exactly this host, without matching wildcards, or None if there is none."""
         return next(iter(self.hosts.get(host, {}).values()), self._leaving.get(host))
 
-    def rival(self, claim: Claim) -> Claim | None:
+    def find_conflict(self, claim: Claim) -> Claim | None:
         """Returns an existing claim that conflicts with a new route, or None.
 
         A conflict is another owner's route on the same host or an overlapping wildcard, or any route with the same host
@@ -155,7 +155,7 @@ def fit_restored_routes(reader: StoreReader, service: Service, restored: Service
     certified = {route.host: route for route in present if route.certificate_id}
     lost: list[str] = []
     for index, route in reversed([*enumerate(routes)]):
-        if others.rival(Claim(owner, name, route)):
+        if others.find_conflict(Claim(owner, name, route)):
             lost.insert(0, route_name(route))
             del routes[index]
         elif route.certificate_id and (now := certified.get(route.host)):

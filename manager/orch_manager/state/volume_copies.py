@@ -225,7 +225,7 @@ def expected_volumes(reader: StoreReader, task: Task) -> dict[str, int]:
     return {copy.volume: copy.generation for copy in copies if copy and copy.state == CURRENT}
 
 
-def has_lost_its_copy(reader: StoreReader, task: Task) -> bool:
+def has_unavailable_volume(reader: StoreReader, task: Task) -> bool:
     """Returns whether a task can no longer use one of its volumes, because the copy on its node is unavailable.
 
     That is the case if the copy is locked for a move or an import, or is stale, diverged or orphaned.

@@ -26,7 +26,7 @@ from orch_manager.store.removed_access_rules import last_access_rules, record_re
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.ingress.access_rules import may_decide_for, owner_key
+from orch_model.ingress.access_rules import may_authenticate_for, owner_key
 from orch_model.ingress.forward_auth import ForwardAuthTargets
 from orch_model.ingress.routes_and_ports import claimed_routes, served_routes
 from orch_model.ingress.syntax import is_wildcard, wildcard_of
@@ -78,19 +78,19 @@ def _access_rules_among(services: Iterable[Service], host: str) -> HostAccessRul
     return next((service.protected_hosts[host] for service in services if host in service.protected_hosts), None)
 
 
-def present_access_rules(reader: StoreReader, host: str, heirs: Sequence[Service]) -> HostAccessRules | None:
+def present_access_rules(reader: StoreReader, host: str, new_services: Sequence[Service]) -> HostAccessRules | None:
     """Returns the access rules that some services inherit for a host from their owner, or None.
 
-    `heirs` are the services that will serve the host. Their owner is their stack, or the service itself if it has no
+    `new_services` are the services that will serve the host. Their owner is their stack, or the service itself if it has no
     stack. If the owner already claims the host or its wildcard, the result is the rules in force there. Otherwise it is
     the rules that were recorded when the owner stopped serving the host or its wildcard.
     """
-    ids = {key for service in heirs for key in (service.id, service.stack_id) if key}
+    ids = {key for service in new_services for key in (service.id, service.stack_id) if key}
     names = (host, wildcard_of(host))
     for name in names:
         if own := [each for each in claimants(reader, name) if ids & {each.id, each.stack_id}]:
             return _access_rules_among(own, name)
-    remembered = (last_access_rules(reader, heir, name) for name in names for heir in heirs[:1])
+    remembered = (last_access_rules(reader, new_service, name) for name in names for new_service in new_services[:1])
     return next(filter(None, remembered), None)
 
 
@@ -125,12 +125,12 @@ def bound_access_rules(
     if not rules.forward_auth:
         return HostAccessRules(access_rules=rules)
     bound = HostAccessRules(access_rules=rules, forward_auth_owner=owner_key(service))
-    if earlier is not None and may_decide_for(earlier.forward_auth_owner, service):
+    if earlier is not None and may_authenticate_for(earlier.forward_auth_owner, service):
         bound.forward_auth_owner = earlier.forward_auth_owner
     if earlier is not None and earlier.access_rules.forward_auth == rules.forward_auth:
         bound.forward_auth_route_path = earlier.forward_auth_route_path
     target = targets.find(rules)
-    if target and may_decide_for(owner_key(target.service), service):
+    if target and may_authenticate_for(owner_key(target.service), service):
         bound.forward_auth_owner = owner_key(target.service)
         bound.forward_auth_route_path = max(bound.forward_auth_route_path, target.route.path, key=len)
     return bound
@@ -188,8 +188,8 @@ def with_settled_access_rules(
     rules_by_host = dict(declared)
     targets = forward_auth_targets(after)
     for host in hosts - declared.keys():
-        heirs = services[host] or services.get(wildcard_of(host), [])
-        rules_by_host[host] = _inherited(before, host, heirs, new_owners)
+        new_services = services[host] or services.get(wildcard_of(host), [])
+        rules_by_host[host] = _inherited(before, host, new_services, new_owners)
         if rules_by_host[host] is None and host in routes:
             service, route = routes[host]
             rules_by_host[host] = (
@@ -265,7 +265,7 @@ def _inherited(
     followed = HostAccessRules(
         access_rules=kept.access_rules, forward_auth_owner=owner, forward_auth_route_path=kept.forward_auth_route_path
     )
-    return followed if may_decide_for(owner, services[0]) else kept
+    return followed if may_authenticate_for(owner, services[0]) else kept
 
 
 def _with_access_rules(service: Service, rules_by_host: AccessRulesByHost, on_wildcard: set[str]) -> Service:

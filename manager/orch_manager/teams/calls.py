@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from orch_manager.admission.neighbours import reliance_warnings
+from orch_manager.admission.neighbours import team_dependency_warnings
 from orch_manager.admission.permissions import Excess, describe_excesses
 from orch_manager.admission.quotas import check_new_quota, requested_usage
 from orch_manager.state.owners import all_teams, owner_by_name, team_of
@@ -105,7 +105,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
     if not request.force:
         _check_narrowing(old, team, what)
     change = TeamChange(warnings=_check_risks(team, old, what, force=request.force))
-    warned = set(_reliances(transaction, team.name))
+    warned = set(_dependency_warnings(transaction, team.name))
     known_problems = _problems(transaction)
     if request.adopt:
         change.transferred.extend(_adopt(transaction, team, request.kept, what))
@@ -128,7 +128,7 @@ def set_team(request: SetTeamRequest, transaction: Transaction) -> TeamChange:
         for network in transaction.find(Network, name=name):
             # Rewrite the network unchanged, so that the team's open watches learn that it is now visible.
             transaction.update(copy_of(network))
-    change.warnings.extend(text for text in _reliances(transaction, team.name) if text not in warned)
+    change.warnings.extend(text for text in _dependency_warnings(transaction, team.name) if text not in warned)
     change.warnings.extend(_link_warnings(old, team))
     return change
 
@@ -152,7 +152,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
         advice = "remove them first, or add --force to give them to the administrators"
         raise FailedPrecondition(what, f"it has {_listed(map(describe_object, running))}", advice)
     services = transaction.find(Service, team=name)
-    _distrust_leftovers(transaction, name)
+    _restrict_remaining_objects(transaction, name)
     change = TeamChange(transferred=_transfer(transaction, owned, ADMINISTRATORS, what))
     if running:
         change.warnings.append(
@@ -174,7 +174,7 @@ def remove_team(request: RemoveTeamRequest, transaction: Transaction) -> TeamCha
     return change
 
 
-def _distrust_leftovers(transaction: Transaction, team: str) -> None:
+def _restrict_remaining_objects(transaction: Transaction, team: str) -> None:
     """Keeps the objects of a team that is being removed from gaining the administrators' rights.
 
     The team's services remain guests on other owners' networks, where their DNS names are not trusted. The histories of
@@ -194,13 +194,13 @@ def _members(reader: StoreReader, name: str) -> list[str]:
     return sorted(user.name for user in cluster_of(reader).users if stated_team({name: team}, user.team))
 
 
-def _reliances(reader: StoreReader, team: str) -> Iterator[str]:
+def _dependency_warnings(reader: StoreReader, team: str) -> Iterator[str]:
     """Yields warnings about objects that a team's members control, and that other owners rely on.
 
     They cover what the administrators' services use of any team, and the networks of `team` that other teams may join.
     """
     specs = [service.spec for service in reader.all(Service) if not service.team and not service.pending_delete]
-    yield from reliance_warnings(reader, specs)
+    yield from team_dependency_warnings(reader, specs)
     for guest in all_teams(reader).values():
         for name in guest.networks:
             if guest.name != team and owner_by_name(reader, Network, name) == team:

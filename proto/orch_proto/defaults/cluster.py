@@ -605,7 +605,7 @@ LEASE_PAUSE_WAIT_MS: Final = _group.add(
 FAILOVER_MANAGERS: Final = _group.add(
     "managers that failover needs", 3, "count", "limit", "with fewer, losing one manager loses the quorum"
 )
-FAILOVER_LOSS_ALLOWANCE_MS: Final = _group.add(
+FAILOVER_LOSS_MARGIN_MS: Final = _group.add(
     "smallest amount by which max_loss must exceed the standby period",
     120_000,
     "ms",

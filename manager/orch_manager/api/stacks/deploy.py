@@ -13,7 +13,7 @@ from orch_manager.admission.access_rules import admit_access_rules
 from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
-from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, normalized_to_stored
 from orch_manager.admission.volume_policies import check_policies
 from orch_manager.api.stacks import pruning
 from orch_manager.api.stacks.changes import field_changes, route_changes
@@ -309,7 +309,7 @@ class DeploymentPlanner:
             if informed is not current:
                 self._informed.append(informed)
             current = informed
-        return ServiceWrite(respelled(spec, current), current, from_file=self._restored is None)
+        return ServiceWrite(normalized_to_stored(spec, current), current, from_file=self._restored is None)
 
     def _pins_for(self, current: Service | None) -> dict[str, Pin]:
         """Returns the image pins to apply to a service, by image reference.

@@ -167,7 +167,7 @@ def check_access(
 def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
     """Returns the `dependent_tasks` for which a transfer's target must be eligible, and the rest of their pods."""
     found: dict[tuple[str, int], Task] = {}
-    for task in dependent_tasks(reader, volumes, node_id, with_hindered=False):
+    for task in dependent_tasks(reader, volumes, node_id, include_unschedulable=False):
         found.setdefault((task.service_name, task.slot), task)
     for task in list(found.values()):
         for member in member_examples(reader, task):

@@ -150,8 +150,8 @@ def _trim(transaction: Transaction, service: Service, tasks: list[Task]) -> None
     # replacement.
     ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task), is_attempt(task)))
     # The last task records that the slot is done. Without it, the slot would run again.
-    goes_on = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
-    if not goes_on:
+    has_active_task = any(map(task_states.should_run, tasks)) and not task_states.is_completed_job(ended[-1])
+    if not has_active_task:
         limit = max(limit, 1)
     # Keep a standalone container's last assigned task. A node deletes the files of a container that has no task on it,
     # and the task of the next run may not be assigned yet.

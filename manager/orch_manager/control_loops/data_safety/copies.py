@@ -20,7 +20,7 @@ from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy
 
 
 def dependent_tasks(
-    reader: StoreReader, volumes: Collection[str], node_id: str, *, with_hindered: bool = True
+    reader: StoreReader, volumes: Collection[str], node_id: str, *, include_unschedulable: bool = True
 ) -> list[Task]:
     """Returns one task for each standalone container or replica that needs the data of these volumes on a node.
 
@@ -31,7 +31,7 @@ def dependent_tasks(
         reader: the cluster state.
         volumes: the names of the volumes.
         node_id: the node that has the data. It may have been removed.
-        with_hindered: whether to include replicas that own none of these copies, and that currently cannot or will not
+        include_unschedulable: whether to include replicas that own none of these copies, and that currently cannot or will not
             run on the node.
     """
     names = frozenset(volumes)
@@ -56,7 +56,7 @@ def dependent_tasks(
             if key in known or not is_tied:
                 continue
             is_excluded = replica.obstacle is not None and not replica.affinity.lost
-            if with_hindered or (may_run(reader, service, task.slot) and not is_excluded):
+            if include_unschedulable or (may_run(reader, service, task.slot) and not is_excluded):
                 known.add(key)
                 tasks.append(task)
     return tasks

@@ -28,7 +28,7 @@ class Sample:
     #: target.
     load: float
     #: Why the real load may be higher than measured, or "" if the sample is reliable.
-    doubt: str = ""
+    unreliable_reason: str = ""
 
 
 class Need(NamedTuple):
@@ -68,10 +68,10 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
     samples = (*(each for each in last.samples if each.at_s > now_s - WINDOW_S), sample)
     # Request rates are already averaged over the window.
     load = fmean(each.load for each in samples) if config.cpu_share else sample.load
-    doubt = next((each.doubt for each in reversed(samples) if each.doubt), "")
+    unreliable_reason = next((each.unreliable_reason for each in reversed(samples) if each.unreliable_reason), "")
     is_on_target = abs(load / count - 1) <= tolerance(config)
     need = count if is_on_target else math.ceil(round(load, 6))
-    need = max(need, count if doubt else 0)  # the real load may be higher than a doubtful sample shows
+    need = max(need, count if unreliable_reason else 0)  # the real load may be higher than an unreliable sample shows
     delay_ms = scale_down_delay_ms(config)
     higher = [each for each in last.needs if each.replicas > need and each.at_s > now_s - delay_ms / 1000]
     needs = (*higher, Need(need, now_s))
@@ -82,8 +82,8 @@ def decide(spec: ServiceSpec, sample: Sample, last: Decision | None) -> Decision
         why = "more replicas are needed" if replicas > count else f"fewer were enough for {as_duration(delay_ms)}"
     elif need > count:
         why = f"that needs {need} replicas, but max is {config.max_replicas}"
-    elif doubt:
-        why = f"no replica is removed, because {doubt}"
+    elif unreliable_reason:
+        why = f"no replica is removed, because {unreliable_reason}"
     elif need == count:
         why = "that is within the tolerance" if is_on_target else "fewer replicas would be above it"
     elif count == config.min_replicas:

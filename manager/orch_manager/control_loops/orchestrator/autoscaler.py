@@ -100,7 +100,7 @@ class Autoscaler:
                 gap = "" if is_counted else _UNREPORTED
             else:
                 load, gap = self._cpu_load(service, tasks, since_s, transaction.now_unix_ms)
-            sample = Sample(now_s, load, _doubt(serving_service(service), tasks) or gap)
+            sample = Sample(now_s, load, _unreliable_reason(serving_service(service), tasks) or gap)
             decision = self._last[service.id] = decide(service.spec, sample, self._last[service.id])
             if transaction.has_room():
                 _write(transaction, service, decision, now_s)
@@ -138,7 +138,7 @@ def _is_active(service: Service) -> bool:
     return service.spec.HasField("autoscale") and bool(desired_tasks(service)) and not service.pending_delete
 
 
-def _doubt(service: Service, placed: list[Task]) -> str:
+def _unreliable_reason(service: Service, placed: list[Task]) -> str:
     """Returns why a low measured load would not justify scaling a service down, or "" if it would.
 
     The reasons are an unfinished update, or replicas that are unhealthy or not running. Tasks that have no node yet are
@@ -163,7 +163,9 @@ def _write(transaction: Transaction, service: Service, decision: Decision, now_s
     edited = copy_of(service)
     status = edited.autoscale
     set_autoscaled(edited, decision.replicas, decision.reason)
-    is_enough = decision.needs[0].replicas <= config.max_replicas and not any(each.doubt for each in decision.samples)
+    is_enough = decision.needs[0].replicas <= config.max_replicas and not any(
+        each.unreliable_reason for each in decision.samples
+    )
     if now_s - decision.short_since_s >= scale_down_delay_ms(config) / 1000:
         status.short_since_unix_ms = status.short_since_unix_ms or transaction.now_unix_ms - scale_down_delay_ms(config)
     elif status.short_since_unix_ms and is_enough:

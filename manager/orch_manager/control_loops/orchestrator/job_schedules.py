@@ -154,7 +154,7 @@ def _skip_due_times(service: Service, now_ms: int) -> None:
     schedule = service.spec.schedule
     last_ms = _last_due_ms(schedule, status.next_due_unix_ms, now_ms)
     reason = "schedules were paused until `orch backup resume`"
-    _pass_over(service, objects.RUN_OUTCOME_SKIPPED, status.next_due_unix_ms, last_ms, reason)
+    _record_skipped(service, objects.RUN_OUTCOME_SKIPPED, status.next_due_unix_ms, last_ms, reason)
     status.handled_until_unix_ms = last_ms
     status.next_due_unix_ms = _next_due_ms(schedule, now_ms)
 
@@ -169,30 +169,30 @@ def _handle_due_times(service: Service, now_ms: int) -> None:
     schedule = service.spec.schedule
     first_ms = status.next_due_unix_ms
     due_ms = _last_due_ms(schedule, first_ms, now_ms)
-    is_new = _use_up(status, status.handled_until_unix_ms if due_ms == first_ms else due_ms - 1, due_ms)
+    is_new = _mark_covered(status, status.handled_until_unix_ms if due_ms == first_ms else due_ms - 1, due_ms)
     status.handled_until_unix_ms = due_ms
     status.next_due_unix_ms = _next_due_ms(schedule, now_ms)
     if due_ms > first_ms:
         last_ms = _last_due_ms(schedule, first_ms, due_ms - 1)
         reason = "the cluster had no leader, or its clock jumped"
-        status.trouble.CopyFrom(_pass_over(service, objects.RUN_OUTCOME_MISSED, first_ms, last_ms, reason))
+        status.trouble.CopyFrom(_record_skipped(service, objects.RUN_OUTCOME_MISSED, first_ms, last_ms, reason))
     previous = active_run(service)
     if not is_new:
         reason = "that time had already passed when the clock was set back"
-        status.trouble.CopyFrom(_pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, reason))
+        status.trouble.CopyFrom(_record_skipped(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, reason))
     elif previous is None or schedule.overlap == OVERLAP_REPLACE:
         reason = "it is due" if now_ms < due_ms + _MINUTE_MS else f"it makes up for {utc_minute(due_ms)}"
         start_run(service, now_ms, reason, due_ms)
     elif schedule.overlap == OVERLAP_QUEUE and not status.queued_due_unix_ms:
         status.queued_due_unix_ms = due_ms
     else:
-        _pass_over(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, f"run {previous.number} had not ended")
+        _record_skipped(service, objects.RUN_OUTCOME_SKIPPED, due_ms, due_ms, f"run {previous.number} had not ended")
     if due_ms > first_ms:
         # The success of the catch-up run must not clear the report of the missed runs.
         status.trouble_iteration = service.spec_version
 
 
-def _use_up(status: JobStatus, after_ms: int, due_ms: int) -> bool:
+def _mark_covered(status: JobStatus, after_ms: int, due_ms: int) -> bool:
     """Records that the schedule has covered the time from `after_ms` to `due_ms`.
 
     Returns False if `due_ms` was already covered, which happens when the clock is set back and must not repeat a run.
@@ -212,7 +212,9 @@ def _use_up(status: JobStatus, after_ms: int, due_ms: int) -> bool:
     return is_new
 
 
-def _pass_over(service: Service, outcome: RunOutcome.ValueType, first_ms: int, last_ms: int, reason: str) -> JobRun:
+def _record_skipped(
+    service: Service, outcome: RunOutcome.ValueType, first_ms: int, last_ms: int, reason: str
+) -> JobRun:
     """Adds skipped or missed due times to a job's run history, and returns the history entry.
 
     Consecutive due times with the same outcome and reason share one entry.

@@ -167,8 +167,8 @@ def decide_update(
         if main is None or main.replaced_for not in ("", name):
             continue
         has_asked = main.replaced_for == name
-        has_its_turn = has_asked or slot_of(task) in due
-        needs_update = may_update and has_its_turn and slots.is_outdated(task)
+        is_due = has_asked or slot_of(task) in due
+        needs_update = may_update and is_due and slots.is_outdated(task)
         wants_new_pod = needs_update or _needs_another_node(task, context, has_asked=has_asked)
         if wants_new_pod != has_asked:
             decisions.actions.append(ReplacePod(main, name if wants_new_pod else ""))

@@ -113,7 +113,7 @@ def decide(context: ServiceContext) -> Decisions:
     decisions = _decide(slots)
     if stable is not None:
         if stable_revision.has_additional_canaries(context.service, slots.desired_count):
-            # A paused rollout and `_stand_ins` both create tasks of the stable revision. Drop those, because the stable
+            # A paused rollout and `_fallback_tasks` both create tasks of the stable revision. Drop those, because the stable
             # revision is reconciled separately and already has a task in each slot.
             decisions.actions = [
                 each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
@@ -197,7 +197,7 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
         if create is not None:
             decisions.actions.append(create)
         if not is_surplus:
-            decisions.actions += _stand_ins(slots, slot, leaving)
+            decisions.actions += _fallback_tasks(slots, slot, leaving)
     return shut_down
 
 
@@ -243,7 +243,7 @@ def _is_surplus(slots: Slots, slot: Slot) -> bool:
     return slot not in slots.nodes
 
 
-def _stand_ins(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterator[Create]:
+def _fallback_tasks(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterator[Create]:
     """Yields a replacement of the stable revision for an old task that is lost during a start-first update.
 
     This applies while the slot's task of the new revision has yet to take over. Because the slot still has that live

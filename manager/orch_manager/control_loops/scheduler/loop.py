@@ -31,7 +31,7 @@ def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
     """The default `on_round` callback, which discards the metrics of a scheduling round."""
 
 
-def _likeness(placement: Placement) -> bytes:
+def _equivalence_hash(placement: Placement) -> bytes:
     """Returns a hash of an unplaced task's revision and placement rules, and of the reasons why it has no node.
 
     Tasks with the same hash would get the same result from the scheduler, so only one of them needs to be retried.
@@ -64,7 +64,7 @@ class Scheduler:
         self._on_round = on_round
         self._nodes = NodeSet()
         self._quotas = QuotaLedger()
-        #: The tasks to place, by ID. The value is the task's `_likeness` from its last failed placement, or None.
+        #: The tasks to place, by ID. The value is the task's `_equivalence_hash` from its last failed placement, or None.
         self._pending: dict[str, bytes | None] = {}
         #: The tasks that have found no node and wait for a change, by ID, with the same values as in `_pending`.
         self._unplaced: dict[str, bytes | None] = {}
@@ -136,7 +136,7 @@ class Scheduler:
             self._pending[task_id] = self._unplaced.pop(task_id)
             self._crowded_out.pop(task_id, None)
 
-    def _needs_and_has_one_node(self, task: Task) -> bool:
+    def _may_create_bind_sources(self, task: Task) -> bool:
         """Returns whether a task may create the missing source directories of its bind mounts.
 
         That requires a mount with `create_on_only_node`, and that no other node meets the task's constraints. Nodes
@@ -194,9 +194,9 @@ class Scheduler:
     def _skip_identical(self, outcome: PlacementResult, before: dict[str, bytes | None]) -> None:
         """Takes queued tasks out of the queue if an identical task has just been retried with the same result.
 
-        They would find no node either. `before` has the `_likeness` of each task from before this round.
+        They would find no node either. `before` has the `_equivalence_hash` of each task from before this round.
         """
-        # For each `_likeness` that has failed again, whether the end of another task may help.
+        # For each `_equivalence_hash` that has failed again, whether the end of another task may help.
         hopeless: dict[bytes | None, bool] = {}
         for placement in outcome.placements:
             task = placement.task
@@ -204,7 +204,7 @@ class Scheduler:
                 continue
             # A task's volumes, or the old task that it replaces, can set it apart from the other tasks of its service.
             if not task.spec.container.mounts and task.service_id not in outcome.being_replaced:
-                likeness = self._unplaced[task.id] = _likeness(placement)
+                likeness = self._unplaced[task.id] = _equivalence_hash(placement)
                 if likeness == before[task.id]:
                     hopeless[likeness] = task.id in self._crowded_out
         if not hopeless:
@@ -219,7 +219,7 @@ class Scheduler:
         if placement.node_id:
             edited = copy_of(placement.task)
             edited.node_id = placement.node_id
-            edited.is_on_only_node = self._needs_and_has_one_node(edited)
+            edited.is_on_only_node = self._may_create_bind_sources(edited)
             edited.ClearField("expected_volumes")
             if volumes := expected_volumes(transaction, edited):
                 edited.expected_volumes.update(volumes)

@@ -195,7 +195,11 @@ class Affinities:
 
         Ordinary current copies are left out, because a global service can have one on every node.
         """
-        return [copy for volume in self._volumes for copy in self._nodes.volumes.unusual.get(volume, {}).values()]
+        return [
+            copy
+            for volume in self._volumes
+            for copy in self._nodes.volumes.locked_or_not_current.get(volume, {}).values()
+        ]
 
     @cached_property
     def locked(self) -> dict[str, str]:
@@ -355,7 +359,7 @@ class Affinities:
     def _has_standby(self, copy: VolumeCopy) -> bool:
         return bool(copy.standby.snapshot_id) and copy.standby.node_id in self._nodes.infos
 
-    def _way_on(self, volume: str, info: NodeInfo) -> str:
+    def _recovery_advice(self, volume: str, info: NodeInfo) -> str:
         """Returns advice on how to recover a volume with a backup or standby when its node is unavailable."""
         index = self._nodes.volumes
         copy = index.copies(volume).get(info.node.id) or VolumeCopy()
@@ -399,7 +403,7 @@ class Affinities:
         if name == "ready":
             leave = f"to start elsewhere without the data: orch node drain --force {node}"
             if saved:
-                leave = self._way_on(saved[0], info)
+                leave = self._recovery_advice(saved[0], info)
             state = f"{reason}; to move the data: {move}" if task_states.node_is_up(info.node) else "down"
             if info.node.spec.availability == NODE_AVAILABILITY_DRAIN:
                 state += f"; after maintenance: orch node activate {node}"

@@ -65,7 +65,7 @@ class VolumeIndex:
     def __init__(self) -> None:
         self._copies: dict[str, dict[str, VolumeCopy]] = {}
         #: The copies that are locked or not current, by volume name and node ID.
-        self.unusual: dict[str, dict[str, VolumeCopy]] = {}
+        self.locked_or_not_current: dict[str, dict[str, VolumeCopy]] = {}
         #: The node with each replica's data, as {(volume, service name, slot): {ID: node ID}}. The ID is that of the
         #: current copy, or of an assigned task that has not started yet.
         self._owned: dict[tuple[str, str, int], dict[str, str]] = {}
@@ -120,7 +120,7 @@ class VolumeIndex:
         self.drop_copy(copy)
         self._copies.setdefault(copy.volume, {})[copy.node_id] = copy
         if copy.state != CURRENT or copy.HasField("lock"):
-            self.unusual.setdefault(copy.volume, {})[copy.node_id] = copy
+            self.locked_or_not_current.setdefault(copy.volume, {})[copy.node_id] = copy
         for key in _owners(copy):
             self._owned.setdefault(key, {})[copy.id] = copy.node_id
 
@@ -128,8 +128,8 @@ class VolumeIndex:
         """Removes a volume copy from the index."""
         if (known := self.copies(copy.volume).get(copy.node_id)) is not None:
             _discard(self._copies, copy.volume, copy.node_id)
-            if copy.node_id in self.unusual.get(copy.volume, ()):
-                _discard(self.unusual, copy.volume, copy.node_id)
+            if copy.node_id in self.locked_or_not_current.get(copy.volume, ()):
+                _discard(self.locked_or_not_current, copy.volume, copy.node_id)
             for key in _owners(known):
                 _discard(self._owned, key, known.id)
 

@@ -33,10 +33,10 @@ def test_a_detached_node_confirms_in_its_next_session() -> None:
     assert drains.confirmed("b", 1) == ["t"]
 
 
-def test_a_doubted_node_holds_up_every_task() -> None:
+def test_an_unsynced_node_holds_up_every_task() -> None:
     """That ends when it has confirmed what it follows, or is down."""
     drains = DrainTracker()
-    drains.doubt(["a", "b"])
+    drains.mark_unsynced(["a", "b"])
     assert drains.start(["t"], set()) == {"a", "b"}
     assert drains.mark_sent("a", 1)
     assert drains.confirmed("a", 1) == []
