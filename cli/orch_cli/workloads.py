@@ -45,7 +45,7 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
 
 
 @asynccontextmanager
-async def redirecting(cluster: orch.Client, verb: str, reference: str) -> AsyncIterator[None]:
+async def suggesting_command(cluster: orch.Client, verb: str, reference: str) -> AsyncIterator[None]:
     """Improves a `NotFound` from the block if the user applied a command to the wrong kind of object.
 
     If `reference` turns out to name a stack or service, the new error suggests the right command, such as ``orch stack

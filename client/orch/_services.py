@@ -14,7 +14,7 @@ from orch._connection.reconnect import retrying
 from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
 from orch._convergence.pods import pod_members
 from orch._convergence.progress import ServiceConvergence
-from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release
+from orch._convergence.removal import NAMES_AND_PORTS_TIMEOUT_S, require_removed, wait_for_names_and_ports
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._local_logins import local_logins
 from orch._objects import Objects, WriteResult, as_filters, of_services, repeat_if_out_of_date
@@ -63,7 +63,11 @@ class Services(Objects[Service]):
         return defaultdict(TaskCounts, page.task_counts)
 
     async def create(
-        self, spec: ServiceSpec, *, registry_auth: bool | RegistryLogin = False, timeout_s: float = RELEASE_TIMEOUT_S
+        self,
+        spec: ServiceSpec,
+        *,
+        registry_auth: bool | RegistryLogin = False,
+        timeout_s: float = NAMES_AND_PORTS_TIMEOUT_S,
     ) -> WriteResult[Service]:
         """Creates a service, and returns without waiting for its tasks.
 
@@ -83,7 +87,7 @@ class Services(Objects[Service]):
             FailedPrecondition: a port is taken, or a policy or quota forbids the service.
         """
         request = CreateRequest(spec=Spec(service=spec), logins=await _logins(spec, registry_auth))
-        await wait_for_release(self._connection, [spec], timeout_s)
+        await wait_for_names_and_ports(self._connection, [spec], timeout_s)
         return await self._create(request, spec.annotations.name, APPLY_TIMEOUT_S)
 
     async def update(
@@ -92,7 +96,7 @@ class Services(Objects[Service]):
         spec: ServiceSpec,
         *,
         registry_auth: bool | RegistryLogin = False,
-        timeout_s: float = RELEASE_TIMEOUT_S,
+        timeout_s: float = NAMES_AND_PORTS_TIMEOUT_S,
     ) -> WriteResult[Service]:
         """Replaces the spec of a service that the caller has read. If its tasks must change, a rolling update begins.
 
@@ -117,7 +121,7 @@ class Services(Objects[Service]):
         edit: Callable[[ServiceSpec], None],
         *,
         registry_auth: bool | RegistryLogin = False,
-        timeout_s: float = RELEASE_TIMEOUT_S,
+        timeout_s: float = NAMES_AND_PORTS_TIMEOUT_S,
     ) -> WriteResult[Service]:
         """Reads the spec of a service or standalone container, calls `edit` to modify it, and stores the result.
 
@@ -242,7 +246,7 @@ class Services(Objects[Service]):
             force=force,
             logins=await _logins(stored.previous.spec, registry_auth),
         )
-        await self._wait_for_ports(stored, stored.previous.spec, RELEASE_TIMEOUT_S)
+        await self._wait_for_ports(stored, stored.previous.spec, NAMES_AND_PORTS_TIMEOUT_S)
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
 
     async def pause(self, service: str | Service) -> WriteResult[Service]:
@@ -389,7 +393,7 @@ class Services(Objects[Service]):
         # If the caller has edited the spec in place, the old ports are unknown, so treat all ports as new.
         old_ports = () if spec is service.spec else service.spec.endpoint.ports
         if any(port not in old_ports for port in spec.endpoint.ports):
-            await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)
+            await wait_for_names_and_ports(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)
 
 
 def _name(service: Service) -> str:

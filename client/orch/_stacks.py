@@ -15,7 +15,12 @@ from typing import Final, Literal
 from orch._connection.notices import Notice
 from orch._convergence.atomic import POLL_S, atomic_of, follow_atomic
 from orch._convergence.goals import Goal
-from orch._convergence.removal import RELEASE_TIMEOUT_S, require_removed, wait_for_release, wait_until_gone
+from orch._convergence.removal import (
+    NAMES_AND_PORTS_TIMEOUT_S,
+    require_removed,
+    wait_for_names_and_ports,
+    wait_until_gone,
+)
 from orch._convergence.wait import (
     WAIT_TIMEOUT_S,
     NotConvergedError,
@@ -105,7 +110,7 @@ class Stacks(Objects[Stack]):
         build: bool = False,
         resolve_image: Literal["always", "changed", "never"] = "always",
         registry_auth: bool = False,
-        timeout_s: float = RELEASE_TIMEOUT_S,
+        timeout_s: float = NAMES_AND_PORTS_TIMEOUT_S,
         on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
         if_release: int | None = None,
@@ -152,7 +157,7 @@ class Stacks(Objects[Stack]):
         spec = request.spec
         deadline_s = time.monotonic() + timeout_s
         with suppress(Unavailable):  # `apply_confirmed` retries during an outage, and reports it.
-            await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
+            await wait_for_names_and_ports(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         request.if_release = if_release or 0
         request.if_absent = if_release == 0
         if atomic_timeout_s is not None:
@@ -211,7 +216,7 @@ class Stacks(Objects[Stack]):
         # A service that a deploy has just pruned keeps its name and ports until its tasks have stopped.
         with suppress(NotFound, Unavailable):  # `apply_confirmed` reports these errors.
             specs = [spec for release in await self.history(name) for spec in release.spec.services]
-            await wait_for_release(self._connection, specs, RELEASE_TIMEOUT_S)
+            await wait_for_names_and_ports(self._connection, specs, NAMES_AND_PORTS_TIMEOUT_S)
         response = await apply_confirmed(self._connection, request, time.monotonic() + APPLY_TIMEOUT_S, confirm)
         return deployment_of(name, response, started_at_unix_ms)
 
@@ -357,7 +362,7 @@ class Stacks(Objects[Stack]):
         Raises:
             FailedPrecondition: the leader's rollback was refused.
         """
-        deadline_s = time.monotonic() + RELEASE_TIMEOUT_S + APPLY_TIMEOUT_S
+        deadline_s = time.monotonic() + NAMES_AND_PORTS_TIMEOUT_S + APPLY_TIMEOUT_S
         stack = await self.get(deployment.id)
         while stack.current.number == deployment.release:
             if refusal := stack.current.atomic.refusal:

@@ -123,7 +123,7 @@ def _apply_labels(body: Document, spec: ServiceSpec, stored: ServiceSpec) -> Ite
     except ValueError as error:
         raise body.error("Labels", str(error)) from error
     for setting in SETTINGS.values():
-        if _is_label_due(setting, spec, stored):
+        if _must_apply_label(setting, spec, stored):
             label = setting.label_in(spec.annotations.labels)
             text = spec.annotations.labels.get(label, "")
             try:
@@ -161,15 +161,15 @@ def _keep_access_rules(spec: ServiceSpec, stored: ServiceSpec) -> None:
     label = SETTINGS["routes"].label
     if spec.annotations.labels.get(label) != stored.annotations.labels.get(label):
         return
-    rules_by_host = {
+    rules_by_route = {
         route_name(route): route.access_rules for route in stored.endpoint.routes if route.HasField("access_rules")
     }
     for route in spec.endpoint.routes:
-        if route_name(route) in rules_by_host:
-            route.access_rules.CopyFrom(rules_by_host[route_name(route)])
+        if route_name(route) in rules_by_route:
+            route.access_rules.CopyFrom(rules_by_route[route_name(route)])
 
 
-def _is_label_due(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) -> bool:
+def _must_apply_label(setting: Setting, spec: ServiceSpec, stored: ServiceSpec) -> bool:
     """Returns whether an update must set an ``x-orch`` setting from its label, or clear it if the label is gone.
 
     This is mainly the case if the label was added, changed or removed. Otherwise the setting keeps its stored value,

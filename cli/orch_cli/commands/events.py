@@ -49,7 +49,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         return await _show_audit_log(arguments, since, until)
     template = chosen_template(arguments.format)
     filters = take_for_manager(read_filters(arguments), *EVENT_FILTERS)
-    story = _Story(0 if arguments.all else now_unix_ms())
+    printer = _EventPrinter(0 if arguments.all else now_unix_ms())
     async with connect(arguments) as cluster:
         async for event in cluster.cluster.events(
             *filters,
@@ -64,8 +64,8 @@ async def _run(arguments: argparse.Namespace) -> int:
             elif arguments.format == "json":
                 print(json.dumps(to_json(event), ensure_ascii=False), flush=True)
             else:
-                story.add(event)
-    story.print_repeats()
+                printer.add(event)
+    printer.print_repeats()
     return EXIT_OK
 
 
@@ -83,7 +83,7 @@ def _event_fields(event: ClusterEvent) -> dict[str, object]:
     }
 
 
-class _Story:
+class _EventPrinter:
     """Prints cluster events as sentences, and collapses repeated task events such as those of a crash loop.
 
     Task events are repeats if they have the same service, action and reason. The first is printed, and the repeats are

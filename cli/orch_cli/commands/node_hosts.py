@@ -260,7 +260,7 @@ class _Upgrade:
             # Skip the unhealthy nodes that failed the check. Until its node is marked down, an old manager that has
             # lost power looks the same as a manager that the schema migration has stopped.
             info = await self._cluster.cluster.info()
-            self._skipped = {node.id for node in failed if decisions.trouble(node, info)}
+            self._skipped = {node.id for node in failed if decisions.unhealthy_reason(node, info)}
         if any(node.id not in self._skipped for node in failed):
             raise CliError("no node was upgraded")
 

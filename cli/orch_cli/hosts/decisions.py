@@ -38,7 +38,7 @@ def is_manager(node: Node) -> bool:
     return node.role == NODE_ROLE_MANAGER
 
 
-def trouble(node: Node, info: ClusterInfoResponse) -> str:
+def unhealthy_reason(node: Node, info: ClusterInfoResponse) -> str:
     """Returns why a node is unhealthy, or an empty string if it is healthy.
 
     A node is unhealthy if it is not ready, or if it is a manager that is unreachable, locked or still catching up.
@@ -59,7 +59,9 @@ def restarting_managers(nodes: Sequence[Node], info: ClusterInfoResponse) -> lis
     This excludes the managers that have stopped because of a newer schema, which cannot return until they are upgraded.
     """
     stopped = stopped_managers(nodes, info)
-    return [node for node in nodes if node_status(node) == "ready" and trouble(node, info) and node not in stopped]
+    return [
+        node for node in nodes if node_status(node) == "ready" and unhealthy_reason(node, info) and node not in stopped
+    ]
 
 
 def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
@@ -190,7 +192,7 @@ def upgrade_order(nodes: Sequence[Node], info: ClusterInfoResponse, version: str
     def is_outdated(node: Node) -> bool:
         return node.description.engine.version != version and not is_newer(node.description.engine.version, version)
 
-    available = (node for node in nodes if node in stopped or not trouble(node, info))
+    available = (node for node in nodes if node in stopped or not unhealthy_reason(node, info))
     return sorted(filter(is_outdated, available), key=rank)
 
 
@@ -215,7 +217,7 @@ def upgrade_refusals(
         running = node.description.engine.version
         if is_manager(node) and is_newer(running, version):
             yield Refusal(f"manager {name} runs {running}, which is newer than {version}", "use that version of orch")
-        reason = trouble(node, info)
+        reason = unhealthy_reason(node, info)
         if reason and node not in stopped and not skip_down:
             yield Refusal(f"{name} is not ready: {reason}", "repair or remove it, or leave it out with --skip-down")
     order = upgrade_order(nodes, info, version)

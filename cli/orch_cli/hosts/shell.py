@@ -27,7 +27,7 @@ from orch_cli.output.escaping import escape_line, strip_sequences
 from orch_rpc.ssh_addresses import SSH_SCHEME, parse_ssh_url
 
 _TIME_LIMITS: Final = ("-oConnectTimeout=30", "-oServerAliveInterval=15", "-oServerAliveCountMax=8")
-_PATIENCE_S: Final = 1.0
+_EXIT_TIMEOUT_S: Final = 1.0
 #: The timeout for one script. It is long enough for an installation over a slow link.
 _ANSWER_TIMEOUT_S: Final = 1800
 _KEPT_LINES: Final = 50
@@ -198,7 +198,7 @@ class RootShell:
                         return answer
                     if output := strip_sequences(line).strip():
                         self._lines.append(escape_line(output))
-                await asyncio.to_thread(self._process.wait, _PATIENCE_S)
+                await asyncio.to_thread(self._process.wait, _EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             pass
         except TimeoutError:
@@ -212,7 +212,7 @@ class RootShell:
         """
         while True:
             try:
-                async with asyncio.timeout(_PATIENCE_S):
+                async with asyncio.timeout(_EXIT_TIMEOUT_S):
                     return (await self._reader.readline()).decode(errors="replace") or None
             except ConnectionError:
                 return None

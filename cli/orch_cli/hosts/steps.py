@@ -13,7 +13,7 @@ from typing import Final
 
 import orch
 from orch_cli.errors import CliError, note
-from orch_cli.hosts.decisions import Refusal, restarting_managers, trouble
+from orch_cli.hosts.decisions import Refusal, restarting_managers, unhealthy_reason
 from orch_cli.hosts.facts import ORCH, read_facts
 from orch_cli.hosts.installer import installer_archive
 from orch_cli.hosts.shell import RootShell, piped
@@ -146,4 +146,4 @@ async def _unreadiness(cluster: orch.Client, node_id: str, version: str) -> str:
         return f"the cluster has no leader: {info.no_leader_reason}"
     if version and node.description.engine.version != version:
         return f"it has not connected with version {version}"
-    return trouble(node, info)
+    return unhealthy_reason(node, info)

@@ -12,7 +12,7 @@ from typing import Final
 from orch import BuildEvent, BuildEventKind, BuildStatus, TransferProgress
 from orch_cli.output.build_terminal import TerminalBuildProgress
 from orch_cli.output.escaping import strip_sequences
-from orch_cli.output.pace import SIGN_OF_LIFE_S
+from orch_cli.output.pace import HEARTBEAT_INTERVAL_S
 from orch_cli.output.transfers import TransferDisplay
 from orch_model.builds.git_checkout import without_credentials
 
@@ -41,7 +41,7 @@ class BriefBuildLog:
     output.
     """
 
-    def __init__(self, interval_s: float = SIGN_OF_LIFE_S) -> None:
+    def __init__(self, interval_s: float = HEARTBEAT_INTERVAL_S) -> None:
         self._titles: dict[int, str] = {}
         self._output: dict[int, deque[BuildEvent]] = {}
         self._closed = threading.Event()

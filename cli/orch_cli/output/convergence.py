@@ -13,7 +13,7 @@ from typing import Final, TextIO
 from orch import ServiceConvergence, ServiceProgress, TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
 from orch_cli.output.listing import truncate
-from orch_cli.output.pace import FIRST_LINE_S, SIGN_OF_LIFE_S, next_line_s
+from orch_cli.output.pace import FIRST_LINE_S, HEARTBEAT_INTERVAL_S, next_line_s
 from orch_cli.output.transfers import describe_transfer, phase_name
 from orch_cli.output.units import format_elapsed
 
@@ -76,7 +76,7 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
     return service.reason or ("updating" if service.up_to_date == service.desired else service.status.value)
 
 
-def _counts_say_it_all(service: ServiceProgress) -> bool:
+def _needs_no_description(service: ServiceProgress) -> bool:
     """Returns whether a service's task counts tell its whole state, so that its log line needs no description.
 
     That is the case if the service is simply running or has completed.
@@ -144,7 +144,7 @@ class PlainProgress(DeployProgress):
             self._shown[service.name] = _Line(service, description, waited_s)
             self._last_line_s = waited_s
             parts = [_counts(service)]
-            if service.name in transfers or not _counts_say_it_all(service):
+            if service.name in transfers or not _needs_no_description(service):
                 parts.append(description)
             if service.restarts:
                 parts.append("restarted once" if service.restarts == 1 else f"restarted {service.restarts} times")
@@ -175,7 +175,7 @@ class PlainProgress(DeployProgress):
         has_changed = description != last.description or _counts(service) != _counts(last.service)
         if has_changed and not stays_paused:
             return next_line_s(last.at_s)
-        return math.inf if is_converged else self._last_line_s + SIGN_OF_LIFE_S
+        return math.inf if is_converged else self._last_line_s + HEARTBEAT_INTERVAL_S
 
 
 class JsonProgress(DeployProgress):

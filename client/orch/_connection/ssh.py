@@ -41,7 +41,7 @@ _CHANNEL_OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", defaults.AGENT_BACKOFF_LAST_MS),
 )
-_PATIENCE_S: Final = 1.0
+_EXIT_TIMEOUT_S: Final = 1.0
 _COMMAND_NOT_FOUND: Final = 127
 _KEPT_LINES: Final = 50
 
@@ -139,7 +139,7 @@ class _Tunnel:
         ssh normally exits once gRPC has closed the connection, unless it is stuck or still logging in.
         """
         if self._ssh is not None:
-            await exits_within(self._ssh, _PATIENCE_S)
+            await exits_within(self._ssh, _EXIT_TIMEOUT_S)
             with suppress(ProcessLookupError):
                 self._ssh.terminate()
             await self._ssh.wait()
@@ -148,7 +148,7 @@ class _Tunnel:
         lines: deque[str] = deque(maxlen=_KEPT_LINES)
         while not messages.at_eof():
             try:
-                async with asyncio.timeout(_PATIENCE_S):
+                async with asyncio.timeout(_EXIT_TIMEOUT_S):
                     line = (await messages.readline()).decode(errors="replace")
             except ValueError:  # the line is too long, and the reader has dropped it
                 continue

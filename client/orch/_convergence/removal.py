@@ -22,7 +22,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import OrchError, Unavailable
 
-RELEASE_TIMEOUT_S: Final = defaults.REDEPLOY_WAIT_MS / 1000
+NAMES_AND_PORTS_TIMEOUT_S: Final = defaults.REDEPLOY_WAIT_MS / 1000
 
 
 class RemovalTimeoutError(OrchError):
@@ -44,7 +44,7 @@ async def require_removed(updates: AsyncGenerator[Progress], subject: str) -> No
         raise NotConvergedError(f"cannot confirm that {subject} has stopped", "`orch node ls` shows the nodes", last)
 
 
-async def wait_for_release(
+async def wait_for_names_and_ports(
     connection: Connection, specs: Sequence[ServiceSpec], timeout_s: float, stack: str = ""
 ) -> None:
     """Waits until services that are being removed have released the names and ports that `specs` need.
@@ -55,7 +55,7 @@ async def wait_for_release(
     Args:
         connection: used to watch the services. Its notice handler is told about the wait.
         specs: the services that are about to be created or updated.
-        timeout_s: the timeout, which is capped at `RELEASE_TIMEOUT_S`.
+        timeout_s: the timeout, which is capped at `NAMES_AND_PORTS_TIMEOUT_S`.
         stack: the stack that is about to be deployed. If there is a conflict, the wait also covers all of this stack's
             services that are being removed.
     """
@@ -81,7 +81,7 @@ async def wait_for_release(
     connection.on_notice(
         Notice("waiting for removed services to stop", ", ".join(sorted(each.name for each in awaited)))
     )
-    await wait_until_gone(connection, awaited, min(timeout_s, RELEASE_TIMEOUT_S))
+    await wait_until_gone(connection, awaited, min(timeout_s, NAMES_AND_PORTS_TIMEOUT_S))
 
 
 async def wait_until_gone(connection: Connection, removed: Sequence[ObjectChange], timeout_s: float) -> list[str]:

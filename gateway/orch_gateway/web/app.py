@@ -54,7 +54,7 @@ class WebUiServer:
         self._anonymous: dict[WebUiConnection, None] = {}
         #: If the owner assigns a set here, the token of every session that signs in through this server is added to it.
         self.tokens: set[str] | None = None
-        app = web.Application(middlewares=[self._guard], client_max_size=_SIGN_IN_BYTES)
+        app = web.Application(middlewares=[self._check_request], client_max_size=_SIGN_IN_BYTES)
         app.router.add_post("/sign-in", self._sign_in)
         app.router.add_post("/sign-out", self._sign_out)
         app.router.add_get("/socket", self._socket, allow_head=False)
@@ -111,7 +111,7 @@ class WebUiServer:
             oldest.closed.set()
 
     @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         cast("WebUiConnection", request.protocol).allow()
         self._origins.check_host(request)
         if request.match_info.handler is not serve_file:

@@ -15,14 +15,14 @@ _KEPT_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class _Read:
-    occasion: object
+    cache_version: object
     started_s: float
     task: asyncio.Task[Any]
 
-    def serves(self, occasion: object) -> bool:
+    def serves(self, cache_version: object) -> bool:
         if not self.task.done():
             return True
-        return self.occasion == occasion and not self.task.cancelled() and self.task.exception() is None
+        return self.cache_version == cache_version and not self.task.cancelled() and self.task.exception() is None
 
 
 class SharedReads:
@@ -31,15 +31,15 @@ class SharedReads:
     def __init__(self) -> None:
         self._reads: dict[Hashable, _Read] = {}
 
-    async def result(self, key: Hashable, occasion: object, read: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    async def result(self, key: Hashable, cache_version: object, read: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Returns the result of `read` for a key, reusing a running or cached read if possible.
 
-        `occasion` is any value that changes when the data should be read again, such as the number of a polling round.
-        A finished read is reused only if it succeeded and had the same `occasion`.
+        `cache_version` is any value that changes when the data should be read again, such as the number of a polling round.
+        A finished read is reused only if it succeeded and had the same `cache_version`.
         """
-        if key not in self._reads or not self._reads[key].serves(occasion):
+        if key not in self._reads or not self._reads[key].serves(cache_version):
             now_s = time.monotonic()
             self._reads = {other: each for other, each in self._reads.items() if now_s - each.started_s < _KEPT_S}
-            self._reads[key] = _Read(occasion, now_s, asyncio.create_task(read()))
+            self._reads[key] = _Read(cache_version, now_s, asyncio.create_task(read()))
         result: _T = await asyncio.shield(self._reads[key].task)
         return result

@@ -12,7 +12,7 @@ from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.feed import Feed
 from orch_gateway.web.rows import image_tag
-from orch_gateway.web.usage import CHART_STEPS, chart_span_ms, poll, visible_id, within_life
+from orch_gateway.web.usage import CHART_STEPS, chart_span_ms, clamp_to_age, poll, visible_id
 from orch_model.services.canary import has_canary
 from orch_model.services.task_counts import is_on_node
 from orch_model.status.snapshot import Snapshot
@@ -79,7 +79,7 @@ async def _overview(call: Call) -> AsyncGenerator[Json | str]:
 
 
 async def _read_chart(feed: Feed, service_id: str, span_ms: int, wait_ms: int) -> Json:
-    span_ms = within_life(span_ms, feed.snapshot().services.get(service_id))
+    span_ms = clamp_to_age(span_ms, feed.snapshot().services.get(service_id))
     found = await feed.client.routes.history(service_id, span_ms, steps=CHART_STEPS, wait_ms=wait_ms)
     starts = range(found.since_unix_ms, found.until_unix_ms, found.step_ms)
     lengths_s = [min(found.step_ms, found.until_unix_ms - start) / 1000 for start in starts]

@@ -127,7 +127,7 @@ def _chart(usage: Usage, lines: list[Json]) -> Json:
     return {**period, "lines": lines, "silent": sorted(usage.errors)}
 
 
-def within_life(span_ms: int, item: Node | Service | Stack | None) -> int:
+def clamp_to_age(span_ms: int, item: Node | Service | Stack | None) -> int:
     """Returns a chart's time span, shortened to about the age of an object that was created recently.
 
     Otherwise its curves would be squeezed against the chart's right edge.
@@ -137,7 +137,7 @@ def within_life(span_ms: int, item: Node | Service | Stack | None) -> int:
 
 
 async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Json:
-    span_ms = within_life(span_ms, feed.snapshot().nodes.get(node_id))
+    span_ms = clamp_to_age(span_ms, feed.snapshot().nodes.get(node_id))
     usage = await feed.client.nodes.usage(span_ms, steps=CHART_STEPS, node=node_id, wait_ms=wait_ms)
     lines = [
         _line(curve.about.first_step, curve.cpu_peak, curve.memory, disk=list(map(int, curve.disk)))
@@ -147,7 +147,7 @@ async def _read_node(feed: Feed, node_id: str, span_ms: int, wait_ms: int) -> Js
 
 
 async def _read_stack(feed: Feed, stack_id: str, span_ms: int, wait_ms: int) -> Json:
-    span_ms = within_life(span_ms, feed.snapshot().stacks.get(stack_id))
+    span_ms = clamp_to_age(span_ms, feed.snapshot().stacks.get(stack_id))
     usage = await feed.client.nodes.usage(
         span_ms, steps=CHART_STEPS // 2, by="service", stack_id=stack_id, wait_ms=wait_ms
     )
@@ -166,7 +166,7 @@ async def _read_service(feed: Feed, service_id: str, span_ms: int, wait_ms: int)
     Tasks are grouped into *lanes*: one for each slot, or for each node of a global service. Only a few lanes are shown,
     and those with the most failures come first.
     """
-    span_ms = within_life(span_ms, feed.snapshot().services.get(service_id))
+    span_ms = clamp_to_age(span_ms, feed.snapshot().services.get(service_id))
     failures: Counter[int | str] = Counter()
     for task in feed.snapshot().tasks_by_service.get(service_id, ()):
         failures[task.slot or task.node_id] += bool(task.status.reason)

@@ -46,7 +46,7 @@ async def _list(client: Client, node: str, *, sizes: bool = False) -> list[Json]
     return [_row(volume, is_unreachable=volume.is_unseen) for volume in volumes]
 
 
-def _occasion(snapshot: Snapshot) -> object:
+def _cache_version(snapshot: Snapshot) -> object:
     """Returns a cache key for the list of volumes, which changes when the nodes should be asked again.
 
     That is when a node goes up or down, when a task with a volume changes state, and periodically.
@@ -74,8 +74,8 @@ async def _volumes(call: Call) -> AsyncGenerator[Json]:
     yield {"copies": [_row(volume, is_unreachable=volume.node_id in down) for volume in recorded], "checked": False}
     while True:
         async with metered(call.principal):
-            occasion = _occasion(feed.snapshot())
-        copies = await feed.reads.result(("volumes", node), occasion, partial(_list, feed.client, node))
+            cache_version = _cache_version(feed.snapshot())
+        copies = await feed.reads.result(("volumes", node), cache_version, partial(_list, feed.client, node))
         if copies != sent:
             yield {"copies": copies, "checked": True}
             sent = copies

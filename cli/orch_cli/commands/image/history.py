@@ -12,7 +12,7 @@ from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
 from orch_cli.output.units import format_ago, format_size, format_time
-from orch_cli.workloads import redirecting
+from orch_cli.workloads import suggesting_command
 from orch_docker.images import history_documents
 
 _HISTORY_COLUMNS: Final = Listing[Mapping[str, Any]](
@@ -34,7 +34,7 @@ def _configure_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster, redirecting(cluster, "history", arguments.reference):
+    async with connect(arguments) as cluster, suggesting_command(cluster, "history", arguments.reference):
         found = (await cluster.images.inspect(arguments.reference, node=arguments.node))[0]
     rows = history_rows(json.loads(found.config_json or b"{}"), found.layer_bytes, no_trunc=arguments.no_trunc)
     print_listing(_HISTORY_COLUMNS, rows, arguments)

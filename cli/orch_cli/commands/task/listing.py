@@ -12,7 +12,7 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.tasks import add_task_list_options, print_tasks, read_task_filters
-from orch_cli.workloads import redirecting
+from orch_cli.workloads import suggesting_command
 from orch_docker.container_filters import CONTAINER_FILTERS, container_matches, created_between
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document
@@ -36,7 +36,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     for_manager, filters = read_task_filters(arguments)
     async with connect(arguments) as cluster:
         for reference in arguments.services:
-            async with redirecting(cluster, "ps", reference):
+            async with suggesting_command(cluster, "ps", reference):
                 for_manager.append(Filter(key="service", values=[(await cluster.services.get(reference)).id]))
         earlier: list[Task] = []
         if arguments.all or filters.values("status") or any(item.key == "desired-state" for item in for_manager):

@@ -16,7 +16,7 @@ from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.terminal import forwarding_signals, terminal_size
-from orch_cli.workloads import redirecting
+from orch_cli.workloads import suggesting_command
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.standalone import read_standalone_spec
 from orch_support.detach_keys import DetachKeys
@@ -132,7 +132,7 @@ async def _for_each_container(
     verb: str, operation: Callable[[orch.Container, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace
 ) -> int:
     async def apply(cluster: orch.Client, reference: str) -> None:
-        async with redirecting(cluster, verb, reference), cluster.containers.open(reference) as container:
+        async with suggesting_command(cluster, verb, reference), cluster.containers.open(reference) as container:
             await operation(container, arguments)
             warn(*container.warnings)
 

@@ -106,7 +106,7 @@ function View() {
 }
 
 /** Shows an error instead of a view that has failed, which would otherwise freeze and look current. */
-class Guard extends Component {
+class ErrorBoundary extends Component {
   componentDidCatch(error) {
     console.error(error);
     this.setState({ error: { message: `cannot draw this view: ${error.message}`, advice: "reload the page" } });
@@ -156,7 +156,7 @@ function App() {
     <div class="notice" role="status"><${StaleNotice} /></div>
     <${Announcement} />
     <main tabindex="-1" class=${isLive.value ? null : "outdated"}>
-      <${Guard} key=${route.value.slice(0, 2).join()}><${View} /><//>
+      <${ErrorBoundary} key=${route.value.slice(0, 2).join()}><${View} /><//>
     </main>
     <${TaskHover} /><${ActionDialog} />
     ${dialog.value === "search" && html`<${Search} onClose=${closeDialog} />`}

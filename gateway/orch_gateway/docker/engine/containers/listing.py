@@ -74,8 +74,8 @@ async def _has_mounts_of(backend: Backend, task: Task, source: str) -> bool:
     """
     own = {mount.target for mount in task.spec.container.mounts if mount.source}
     with suppress(OrchError):
-        [lender] = await describe(backend, [await find_container(backend, source.partition(":")[0])])
-        return all(mount.target in own for mount in lender.mounts if mount.source)
+        [source_container] = await describe(backend, [await find_container(backend, source.partition(":")[0])])
+        return all(mount.target in own for mount in source_container.mounts if mount.source)
     return False
 
 
