@@ -629,7 +629,7 @@ class Cluster(_message.Message):
     TEAMS_FIELD_NUMBER: _builtins.int
     UPGRADE_NOTES_FIELD_NUMBER: _builtins.int
     FORMER_TEAMS_FIELD_NUMBER: _builtins.int
-    BACKUPS_PAUSED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    RECOVERY_MODE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unlock_key: _builtins.bytes
     """Set while autolock is on. Only `Control.GetUnlockKey` and `Control.UnlockKey` return it."""
@@ -649,8 +649,8 @@ class Cluster(_message.Message):
     """Unused, but a state that version 0.2.0 wrote may have it. It names the objects of teams, so it is never in
     responses.
     """
-    backups_paused_since_unix_ms: _builtins.int
-    """Since when backups and schedules have been paused after a restore, or 0."""
+    recovery_mode_since_unix_ms: _builtins.int
+    """Since when the cluster has been in recovery mode after a restore, or 0. Backups and schedules are paused in it."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -704,11 +704,11 @@ class Cluster(_message.Message):
         teams: _abc.Mapping[_builtins.str, _specs_pb2.Team] | None = ...,
         upgrade_notes: _builtins.bytes = ...,
         former_teams: _abc.Iterable[_builtins.str] | None = ...,
-        backups_paused_since_unix_ms: _builtins.int = ...,
+        recovery_mode_since_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "backups_paused_since_unix_ms", b"backups_paused_since_unix_ms", "event_key", b"event_key", "expired_users", b"expired_users", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "reconcile_error", b"reconcile_error", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme_eab_id", b"acme_eab_id", "acme_thumbprint", b"acme_thumbprint", "event_key", b"event_key", "expired_users", b"expired_users", "former_teams", b"former_teams", "id", b"id", "local_ca_pem", b"local_ca_pem", "meta", b"meta", "reconcile_error", b"reconcile_error", "recovery_mode_since_unix_ms", b"recovery_mode_since_unix_ms", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "teams", b"teams", "unlock_key", b"unlock_key", "upgrade_notes", b"upgrade_notes", "users", b"users", "web_ui_sessions", b"web_ui_sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

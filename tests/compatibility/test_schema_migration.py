@@ -119,12 +119,12 @@ def test_the_steps_follow_the_new_version_in_one_transaction(tmp_path: Path, mon
 
 def test_a_backup_is_migrated_before_the_restore_edits_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def expect_no_edit(transaction: Transaction) -> None:
-        assert not cluster_of(transaction).backups_paused_since_unix_ms
+        assert not cluster_of(transaction).recovery_mode_since_unix_ms
 
     monkeypatch.setattr(schema_migration, "STEPS", (label_services, count_labels, expect_no_edit))
     restored = restore(backup_of(PREVIOUS), PREVIOUS.expected["unix_ms"])
     assert restored.cluster.schema_version == versions.SCHEMA_VERSION
-    assert restored.cluster.backups_paused_since_unix_ms
+    assert restored.cluster.recovery_mode_since_unix_ms
     assert f"{len(PREVIOUS.expected['objects']['Service'])} labels" in {item.id for item in restored.objects}
 
 

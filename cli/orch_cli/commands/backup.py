@@ -17,6 +17,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.transfers import TransferDisplay
 from orch_cli.output.units import format_ago, format_elapsed, format_size, format_time
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, volume_of
 from orch_model.status.backup_problems import is_overdue
 from orch_proto.backups_pb2 import BackupRecord, SavedBackup
@@ -139,7 +140,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     if arguments.quiet:
         records = [record for record in records if volume_of(record.id)]
     print_listing(_RECORDS, _RECORDS.rows(records), arguments)
-    if info.cluster.backups_paused_since_unix_ms:
+    if is_in_recovery_mode(info.cluster):
         warn("backups are paused until an administrator runs: orch backup resume")
     elif info.troubled_backups:
         note("To see what is wrong: orch status")

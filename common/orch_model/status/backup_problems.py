@@ -30,7 +30,7 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
 
     While backups are paused, failed and overdue backups are not reported.
     """
-    paused_since_ms = snapshot.info.cluster.backups_paused_since_unix_ms
+    paused_since_ms = snapshot.info.cluster.recovery_mode_since_unix_ms
     if paused_since_ms:
         advice = "In a rehearsal, leave them paused. If this cluster replaces the other one, resume them."
         command = "orch backup resume"

@@ -20,6 +20,7 @@ from orch_manager.clock import Clock
 from orch_manager.state.volume_copies import has_current_copy
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_model.status.backup_problems import is_overdue
 from orch_model.volumes.drivers import VOLUME_NAME
@@ -225,7 +226,7 @@ def _filled_repositories(reader: StoreReader) -> list[str]:
     names = {record.id for record in visible_records(reader) if record.HasField("last") or record.HasField("damage")}
     # The cluster has been restored. Its state predates the backup that it came from, so it may have no record of that
     # backup.
-    if cluster_of(reader).backups_paused_since_unix_ms and _is_visible(reader, STATE):
+    if is_in_recovery_mode(cluster_of(reader)) and _is_visible(reader, STATE):
         names.add(STATE)
     return sorted(names)
 

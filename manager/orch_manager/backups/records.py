@@ -13,6 +13,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, volume_of
 from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, BackupSettings, SavedBackup
 from orch_proto.objects_pb2 import Volume, VolumeCopy
@@ -74,7 +75,7 @@ def require_settings(reader: StoreReader, what: str) -> BackupSettings:
 def writable_settings(reader: StoreReader, what: str) -> BackupSettings:
     """Works like `require_settings`, but also fails while backups are paused."""
     settings = require_settings(reader, what)
-    if cluster_of(reader).backups_paused_since_unix_ms:
+    if is_in_recovery_mode(cluster_of(reader)):
         advice = "if no other cluster writes to the target, an admin can run: orch backup resume"
         raise FailedPrecondition(what, "backups are paused", advice)
     return settings
@@ -98,7 +99,7 @@ async def write(store: Store, what: str, settings: BackupSettings, change: Calla
 
 def policy_in_force(reader: StoreReader, record: BackupRecord) -> BackupPolicy | None:
     """Returns the schedule that a repository follows now, if it has one."""
-    if settings_of(reader) is None or cluster_of(reader).backups_paused_since_unix_ms:
+    if settings_of(reader) is None or is_in_recovery_mode(cluster_of(reader)):
         return None
     if volume := volume_of(record.id):
         return policy_of(reader, volume) if has_current_copy(reader, volume) else None

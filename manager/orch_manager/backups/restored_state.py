@@ -17,7 +17,7 @@ def pause_backups(state: State, cluster: Cluster, target: BackupTarget | None, n
     settings = settings_of(state)
     if settings is None:
         return
-    cluster.backups_paused_since_unix_ms = now_unix_ms
+    cluster.recovery_mode_since_unix_ms = now_unix_ms
     if target is not None:
         settings.target.CopyFrom(target)
 

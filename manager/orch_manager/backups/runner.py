@@ -38,7 +38,7 @@ _PAUSE_S: Final = 0.5
 _IDLE_MS: Final = 600_000
 #: The state is saved early if such an object is created or deleted, or changes in one of these fields.
 _WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
-    objects.Cluster: ("spec", "root_ca", "unlock_key", "users", "teams", "backups_paused_since_unix_ms"),
+    objects.Cluster: ("spec", "root_ca", "unlock_key", "users", "teams", "recovery_mode_since_unix_ms"),
     Node: ("spec",),
     objects.Stack: ("current", "stopped_since_unix_ms"),
     Service: ("spec", "rollout_phase", "has_completed", "stopped_since_unix_ms"),

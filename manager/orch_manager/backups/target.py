@@ -22,6 +22,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.causes import Cause
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import STATE
 from orch_model.backups.targets import is_directory, target_problem
 from orch_model.status.problem import duration
@@ -68,7 +69,7 @@ class TargetChanges:
     async def resume(self, *, force: bool) -> bool:
         """Ends the pause, and returns whether there was one."""
         async with self._lock:
-            since_ms = cluster_of(self._store).backups_paused_since_unix_ms
+            since_ms = cluster_of(self._store).recovery_mode_since_unix_ms
             settings = settings_of(self._store)
             if not since_ms:
                 return False
@@ -107,7 +108,7 @@ class TargetChanges:
             await self._test_writing(_SET, settings)
         with translate_errors(_SET):
             await self._store.update(partial(_store_target, settings, states or []), reason="set the backup target")
-        if cluster_of(self._store).backups_paused_since_unix_ms:
+        if is_in_recovery_mode(cluster_of(self._store)):
             why = "the target already has backups, so " if states else ""
             advice = "if no other cluster writes to the target, run: orch backup resume"
             warnings.append(f"{why}backups and scheduled jobs are paused; {advice}")
@@ -212,7 +213,7 @@ def _is_continued(reader: StoreReader, settings: BackupSettings, states: Sequenc
 
 
 def _will_be_paused(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
-    is_paused = bool(cluster_of(reader).backups_paused_since_unix_ms)
+    is_paused = is_in_recovery_mode(cluster_of(reader))
     return is_paused or (bool(states) and not _is_continued(reader, settings, states))
 
 
@@ -257,5 +258,5 @@ def _remove(transaction: Transaction) -> None:
 
 def _set_pause(transaction: Transaction, since_ms: int) -> None:
     cluster = transaction.edit(Cluster, cluster_of(transaction).id)
-    cluster.backups_paused_since_unix_ms = since_ms
+    cluster.recovery_mode_since_unix_ms = since_ms
     transaction.update(cluster)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from orch_manager.store.changes import Event
 from orch_model.access.teams import name_owner
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import subject_of, volume_of
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -47,8 +48,8 @@ def _bare_events(change: Event) -> Iterator[ClusterEvent]:
         action = "backup target set" if new else "backup target removed"
         yield ClusterEvent(level=control.EVENT_LEVEL_CHANGE, action=action)
     elif isinstance(old, Cluster) and isinstance(new, Cluster):
-        is_paused = bool(new.backups_paused_since_unix_ms)
-        if is_paused != bool(old.backups_paused_since_unix_ms):
+        is_paused = is_in_recovery_mode(new)
+        if is_paused != is_in_recovery_mode(old):
             yield ClusterEvent(
                 level=control.EVENT_LEVEL_CHANGE, action="backups paused" if is_paused else "backups resumed"
             )

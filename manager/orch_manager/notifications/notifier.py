@@ -21,6 +21,7 @@ from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_proto import defaults
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING, ClusterEvent, ClusterInfoResponse, EventsRequest
 from orch_proto.objects_pb2 import Cluster, Delivery, Notification, NotificationRecord, Notifications, Receiver
@@ -213,7 +214,7 @@ class Notifier:
         return not error
 
     def _may_be_rehearsal(self) -> bool:
-        return bool(cluster_of(self._store).backups_paused_since_unix_ms)
+        return is_in_recovery_mode(cluster_of(self._store))
 
     async def _is_current(self) -> bool:
         """Returns whether this leader can still reach a quorum.

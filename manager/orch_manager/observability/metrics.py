@@ -26,6 +26,7 @@ from orch_manager.state.volume_copies import node_name
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.resource_pressure import RESOURCES
@@ -476,7 +477,7 @@ class ObjectCollector:
             overdue.add_metric([record.id], is_overdue(record, self._clock.unix_ms()))
             damaged.add_metric([record.id], record.HasField("damage"))
         yield from (success, size, pause, failed, overdue, damaged)
-        is_paused = bool(cluster_of(self._store).backups_paused_since_unix_ms)
+        is_paused = is_in_recovery_mode(cluster_of(self._store))
         yield GaugeMetricFamily("orch_backups_paused", "1 until `orch backup resume` after a restore.", value=is_paused)
 
     def _standbys(self) -> Iterator[Metric]:

@@ -10,6 +10,7 @@ from orch_manager.state.protection import policies_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import REPLACED, copies_of, copy_on, usable_copies
 from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_proto.objects_pb2 import Node, VolumeCopy
 
 _ID: Final = re.compile(r"(\d{13})-[0-9a-z]{1,8}-([0-9A-Za-z_-]{1,40})")
@@ -63,7 +64,7 @@ def is_safe_without_old_snapshots(reader: StoreReader, volume: str) -> bool:
         return False
     if policies_of(reader, volume).standby_ms or copies[0].standby.snapshot_id:
         return _is_present(reader, copies[0].standby.node_id)
-    return not cluster_of(reader).backups_paused_since_unix_ms  # a restored state may be older than the key
+    return not is_in_recovery_mode(cluster_of(reader))  # a restored state may be older than the key
 
 
 def _is_accounted_for(reader: StoreReader, current: VolumeCopy, origin: Origin) -> bool:

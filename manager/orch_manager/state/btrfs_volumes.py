@@ -9,6 +9,7 @@ from orch_manager.state.protection import has_standby, policies_of, records_of
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, is_usable, known_state
 from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.status.standby_problems import lacks_protection
 from orch_model.volumes.protection import is_on_btrfs
 from orch_proto.control_pb2 import VolumeProtection
@@ -33,7 +34,7 @@ def needs_conversion(reader: StoreReader, copy: VolumeCopy) -> bool:
     """
     if not is_usable(copy) or copy.is_subvolume == is_on_btrfs(policies_of(reader, copy.volume)):
         return False
-    if copy.is_subvolume and cluster_of(reader).backups_paused_since_unix_ms:
+    if copy.is_subvolume and is_in_recovery_mode(cluster_of(reader)):
         return False  # The cluster was restored from a backup, which may predate the policy that requires btrfs.
     # The volume of a removed stack has no Volume object. It keeps its form, which the next deploy probably wants again.
     return bool(records_of(reader, copy.volume))

@@ -166,7 +166,7 @@ class RestSchedule(ops.Operation):
     async def _set_stopped(self, world: World, *, is_stopped: bool) -> None:
         def pause(transaction: Transaction) -> None:
             cluster = transaction.edit(Cluster, "cluster")
-            cluster.backups_paused_since_unix_ms = int(is_stopped)
+            cluster.recovery_mode_since_unix_ms = int(is_stopped)
             transaction.update(cluster)
 
         if self.after_restore:

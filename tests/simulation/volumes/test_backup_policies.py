@@ -51,7 +51,7 @@ async def set_target(cluster: SimulatedCluster) -> None:
     def write(transaction: Transaction) -> None:
         transaction.create(BackupSettings(id="settings", target={"url": "/backups"}, recovery_key="key"))
         paused = copy_of(cluster_of(transaction))
-        paused.backups_paused_since_unix_ms = 1
+        paused.recovery_mode_since_unix_ms = 1
         transaction.update(paused)
 
     await cluster.store.update(write, reason="set the target")

@@ -292,7 +292,7 @@ class SimulatedAgent:
             await asyncio.sleep(self._rng.uniform(0.1, 1.0) * self.behaviour.step_s)
             if local.task.desired_state > task_states.RUNNING or pod.must_stop:
                 if local.state >= task_states.STARTING:
-                    await pod.wait_for_turn()
+                    await pod.wait_for_target_drain()
                     await pod.stop_sidecars()
                 if local.state == task_states.RUNNING and self.behaviour.stop_s:
                     await asyncio.sleep(self.behaviour.stop_s)

@@ -136,11 +136,11 @@ def test_a_restore_keeps_the_copies_that_were_stale() -> None:
 def test_a_restore_pauses_backups_only_if_there_is_a_target() -> None:
     """The target that the backup was read from replaces the stored one."""
     state = sample_state()
-    assert not restore(sample_backup(state), NOW_MS).cluster.backups_paused_since_unix_ms
+    assert not restore(sample_backup(state), NOW_MS).cluster.recovery_mode_since_unix_ms
     state.put(BackupSettings(id="settings", target=BackupTarget(url="/old"), recovery_key="key"))
     for target, url in ((None, "/old"), (BackupTarget(url="/new"), "/new")):
         restored = restore(sample_backup(state), NOW_MS, target=target)
-        assert restored.cluster.backups_paused_since_unix_ms == NOW_MS
+        assert restored.cluster.recovery_mode_since_unix_ms == NOW_MS
         assert BackupSettings(id="settings", target=BackupTarget(url=url), recovery_key="key") in restored.objects
 
 

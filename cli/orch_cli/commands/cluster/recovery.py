@@ -23,6 +23,7 @@ from orch_cli.output.escaping import escape_line
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_time
 from orch_cli.questions import add_yes_option, ask
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.services.modes import is_stopped
 from orch_proto import defaults
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
@@ -165,13 +166,13 @@ async def _print_reminders(arguments: argparse.Namespace) -> None:
         print(_LOCKED)
     if stopped:
         print(f"These services were stopped at the backup, and wait for orch stack start: {', '.join(stopped)}")
-    if cluster.backups_paused_since_unix_ms:
+    if is_in_recovery_mode(cluster):
         print(_PAUSED, flush=True)
 
 
-async def _are_backups_paused(arguments: argparse.Namespace) -> bool:
+async def _cluster_is_in_recovery_mode(arguments: argparse.Namespace) -> bool:
     async with connect(arguments) as cluster:
-        return bool((await cluster.cluster.info()).cluster.backups_paused_since_unix_ms)
+        return is_in_recovery_mode((await cluster.cluster.info()).cluster)
 
 
 async def _restore_from_target(arguments: argparse.Namespace) -> int:
@@ -202,7 +203,7 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
     target = read_target(arguments.target, arguments)
     async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         node = await daemon.info()
-        is_continued = node.role == NODE_ROLE_MANAGER and await _are_backups_paused(arguments)
+        is_continued = node.role == NODE_ROLE_MANAGER and await _cluster_is_in_recovery_mode(arguments)
         if node.cluster_id and not is_continued:
             advice = "run this on a new host; to bring back one volume, use orch volume restore"
             raise CliError(what, f"this node is already in cluster {node.cluster_id}", advice)

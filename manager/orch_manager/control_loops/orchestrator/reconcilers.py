@@ -30,6 +30,7 @@ from orch_manager.releases.service_phases import needs_evaluation, record_rollou
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.releases import ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
@@ -123,7 +124,7 @@ def _reconcile_job(reconciliation: Reconciliation) -> None:
 
 def _reconcile_scheduled_job(reconciliation: Reconciliation) -> None:
     timers = Decisions()
-    is_paused = bool(cluster_of(reconciliation.transaction).backups_paused_since_unix_ms)
+    is_paused = is_in_recovery_mode(cluster_of(reconciliation.transaction))
     edited = job_schedules.decide(reconciliation.context(), timers, is_paused=is_paused)
     reconciliation.apply(timers)
     if edited == reconciliation.service:

@@ -284,7 +284,7 @@ class ProgramNode(SimulatedAgent):
         if await _until(local, lambda: not pod.awaited):
             self._set_status(local, task_states.RUNNING)
             await _until(local, lambda: False)
-        await pod.wait_for_turn()
+        await pod.wait_for_target_drain()
         await pod.stop_sidecars()
         await asyncio.sleep(_STEP_S)
 

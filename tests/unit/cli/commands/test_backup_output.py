@@ -40,7 +40,7 @@ def test_the_next_step_is_named(
     cluster = AsyncMock()
     cluster.backups.list.return_value = []
     cluster.cluster.info.return_value.troubled_backups = []
-    cluster.cluster.info.return_value.cluster.backups_paused_since_unix_ms = 0
+    cluster.cluster.info.return_value.cluster.recovery_mode_since_unix_ms = 0
     for module in (backup, volume_transfer):
         monkeypatch.setattr(module, "connect", lambda _: nullcontext(cluster))
     parser = argparse.ArgumentParser()

@@ -27,7 +27,7 @@ def test_an_overdue_backup_that_also_fails_stays_one_problem() -> None:
 def test_a_pause_explains_missing_backups_but_not_damage() -> None:
     """The pause is a problem until it is resumed."""
     snapshot = healthy()
-    snapshot.info.cluster.backups_paused_since_unix_ms = NOW
+    snapshot.info.cluster.recovery_mode_since_unix_ms = NOW
     record = snapshot.info.troubled_backups.add(id="state", overdue_at_unix_ms=NOW)
     assert only(snapshot).command == "orch backup resume"
     record.damage.why = "a pack is missing"

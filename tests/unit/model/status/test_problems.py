@@ -384,7 +384,7 @@ def test_new_limits_end_the_wait_for_the_next_crash() -> None:
 def test_paused_backups_are_not_resumed_while_volumes_are_lost() -> None:
     """The volumes come first."""
     snapshot = healthy()
-    snapshot.info.cluster.backups_paused_since_unix_ms = NOW
+    snapshot.info.cluster.recovery_mode_since_unix_ms = NOW
     assert only(snapshot).command == "orch backup resume"
     snapshot.info.unusable_copies.add(id="n9/data", volume="data", state=types.VOLUME_COPY_STATE_LOST)
     (paused,) = (each for each in find_problems(snapshot) if each.name == "backups")
