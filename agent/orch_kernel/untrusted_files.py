@@ -100,4 +100,4 @@ def _despite_lease(open_file: Callable[[], int], name: str) -> int:
             return open_file()
         except BlockingIOError:
             time.sleep(_LEASE_PAUSE_S)
-    raise BlockingIOError(errno.EAGAIN, "a program holds a lease on the file; stop it, or try again in a minute", name)
+    raise BlockingIOError(errno.EAGAIN, "a process holds a lease on the file; stop it, or try again in a minute", name)

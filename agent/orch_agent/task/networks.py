@@ -117,7 +117,7 @@ class TaskNetworks:
         for probe in probes:
             if probe.used_by and not probe.lacks_address:
                 reason = f"port {describe(probe.port)} on this node is in use by {probe.used_by}"
-                raise TaskFailure(f"{reason}: stop that program, or publish another port", types.FAILURE_REASON_NETWORK)
+                raise TaskFailure(f"{reason}: stop that process, or publish another port", types.FAILURE_REASON_NETWORK)
 
     def detach(self, task: objects.Task) -> None:
         """Asks the network process to detach a task from its networks, without waiting for the result.

@@ -179,7 +179,7 @@ class StatusTracker:
         The status shows a notice meanwhile. Health checks that fail during that time do not count, as during a freeze
         for a snapshot.
         """
-        notice = f"cannot answer: the lease of volume {volume} has ended, and only a leader renews it" if volume else ""
+        notice = f"fenced: the lease of volume {volume} has expired, and only a leader can renew it" if volume else ""
         if notice == self._fence_notice:
             return
         self._count_freezes(bool(notice) - bool(self._fence_notice))

@@ -422,7 +422,7 @@ def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
         for node in tree.walk(top):
             if node.is_special:
                 continue
-            replaced = PathProblem(f"the copy of {node.path} was replaced by another program; set volume.nocopy")
+            replaced = PathProblem(f"the copy of {node.path} was replaced by another process; set volume.nocopy")
             try:
                 parent, name = root.parent(node.path.removeprefix(top.path))
                 _create_copy(node, parent, name)

@@ -154,7 +154,7 @@ async def change_services(arguments: argparse.Namespace, *, rollback: bool) -> i
                 changed = await cluster.services.restart(reference)
             warn(*changed.warnings)
             services.append(changed.value)
-            verb = "is rolling back to its previous revision" if rollback else _restart_text(changed.value)
+            verb = "is rolling back to its last successful revision" if rollback else _restart_text(changed.value)
             print(f"{changed.value.spec.annotations.name} {verb}", flush=True)
 
         failed = await for_each(arguments.references, change)

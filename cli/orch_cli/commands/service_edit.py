@@ -39,7 +39,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [OPTIONS] SERVICE"
     parser.add_argument("reference", metavar="SERVICE", help="name, ID or ID prefix")
-    parser.add_argument("--rollback", action="store_true", help="revert to the previous revision")
+    parser.add_argument("--rollback", action="store_true", help="return to the last successful revision")
     _configure(parser, "update")
 
 

@@ -26,7 +26,7 @@ _MAY: Final = (
 )
 _MAY_NOT: Final = (
     "see or use other owners' stacks, secrets and volumes; manage nodes, users or teams; delete named volumes; "
-    "tag or remove images, or push with the cluster's login; raise limits that guard a node, such as pids_limit"
+    "tag or remove images, or push with the cluster's login; raise limits that protect a node, such as pids_limit"
 )
 
 

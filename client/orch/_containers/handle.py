@@ -289,10 +289,10 @@ class Containers:
 def _release_advice(service: Service) -> str:
     """Returns the advice for a user who runs a one-off container from a service whose new revision is not stable.
 
-    It suggests a rollback only if the release has failed. A release that is still in progress is not worth undoing for
+    It suggests a rollback only if the rollout has failed. A rollout that is still in progress is not worth undoing for
     the sake of a container.
     """
     name = service.spec.annotations.name
     if service.rollout_phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
         return f"for the stable revision, first run: orch service rollback {name}"
-    return f"to see how far its release has come, run: orch explain {name}"
+    return f"to see the progress of its rollout, run: orch explain {name}"

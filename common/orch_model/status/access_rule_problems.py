@@ -100,7 +100,7 @@ def _forward_auth_trouble(
     found = target.service
     if owner_key(found) != stored.forward_auth_owner:
         cause = f"{subject} now leads to {owner_name(owner_key(found))}, which did not have it when the rules were set"
-        return cause, f"If that may decide who enters, {REBIND_ADVICE}."
+        return cause, f"If you trust it to authenticate requests, {REBIND_ADVICE}."
     if refusal := forward_auth_refusal(host, protected, target):
         cause, advice = refusal
         return cause, f"{advice[0].upper()}{advice[1:]}."

@@ -405,4 +405,6 @@ def at_maximum(service: Service) -> Finding | None:
     if not since_ms or service.spec.mode.replicated.replicas != config.max_replicas:
         return None
     cause = f"its usage is above the target, and x-orch.autoscale.max is {config.max_replicas}"
-    return Finding("maximum", "cannot grow any further", cause, "Raise max or the target.", since_unix_ms=since_ms)
+    return Finding(
+        "maximum", "is at its maximum replica count", cause, "Raise max or the target.", since_unix_ms=since_ms
+    )

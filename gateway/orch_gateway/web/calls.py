@@ -195,7 +195,7 @@ class CallServer:
         elif "call" not in request:
             return  # input for a call that has just ended
         elif len(self._running) >= defaults.WEB_UI_CALLS:
-            why = f"this page already has {defaults.WEB_UI_CALLS} requests in progress"
+            why = f"this browser tab already has {defaults.WEB_UI_CALLS} requests in progress"
             await self._fail(number, ResourceExhausted("cannot serve the request", why, "reload the page"))
         elif not has_room:
             why = "your requests in progress are too large"

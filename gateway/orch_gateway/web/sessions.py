@@ -57,7 +57,7 @@ class Sessions:
             ResourceExhausted: the user has too many open tabs.
         """
         if sum(name == user for _, name in self._open.values()) >= defaults.WEB_UI_USER_SOCKETS:
-            raise ResourceExhausted("cannot connect", f"{user} has too many open pages", "close some")
+            raise ResourceExhausted("cannot connect", f"{user} has too many open browser tabs", "close some")
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._open[ended] = token, user
         self._has_opened.set()

@@ -306,7 +306,7 @@ def _forward_auth_warnings(
         and new.forward_auth_owner != present.forward_auth_owner
     ):
         owner, earlier = _shown(new.forward_auth_owner), _shown(present.forward_auth_owner)
-        yield f"{owner} now decides who enters {host}, instead of {earlier}"
+        yield f"{owner} now controls access to {host}, instead of {earlier}"
 
 
 def _unusable_forward_auth(after: StoreReader, hosts: Iterable[str]) -> Iterator[str]:

@@ -53,7 +53,7 @@ def check_fence(reader: StoreReader, service: Service, what: str) -> None:
         return
     for member in members:
         if how := fence_bypass(member.spec.task.container, mounts_volume=bool(leased[member.id])):
-            why = f"volume {volume} has failover, but {mention(member.spec)} {how}, so a lease could not silence it"
+            why = f"volume {volume} has failover, but {mention(member.spec)} {how}, so it could not be fenced"
             raise FailedPrecondition(what, why, "remove that, or use standby without failover")
 
 

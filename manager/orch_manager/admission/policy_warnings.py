@@ -44,8 +44,8 @@ _LEASE: Final = (
 )
 _NO_STANDBY: Final = "{} will no longer have a standby"
 _COPY_NOTICE: Final = (
-    "The tasks are stopped for that. It continues after the deploy has finished, "
-    "and orch status lists it until it is done"
+    "Its tasks are stopped during the copy, which continues after the deploy has finished. "
+    "orch status lists the copy until it is done"
 )
 _TO_BTRFS: Final = f"{{}} will be copied to btrfs. {_COPY_NOTICE}"
 _TO_PLAIN: Final = f"{{}} will be copied to a plain directory. {_COPY_NOTICE}"

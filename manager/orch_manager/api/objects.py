@@ -412,7 +412,7 @@ class ObjectApi:
         It raises the same errors as `remove`.
         """
         if kind_of(request.kind) is not Node or request.rejoin:
-            raise InvalidArgument("cannot plan the removal", "only the removal of a node for good has a plan")
+            raise InvalidArgument("cannot plan the removal", "only the permanent removal of a node can be planned")
         node = resolve(self._store, Node, request.reference)
         what = f"cannot remove node {node.description.hostname or node.id}"
         self._nodes.check_removal(self._store, node, request, what)

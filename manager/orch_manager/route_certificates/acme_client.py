@@ -43,7 +43,7 @@ _PROBLEMS: Final = {
     "dns": "the CA could not resolve the name; " + _POINT + " (the CA says: {detail})",
     "unauthorized": "another server answered the CA at {address}; " + _POINT + " (the CA says: {detail})",
     "caa": "the domain's CAA records do not allow this CA; add one for it (the CA says: {detail})",
-    "rateLimited": "the CA limits the rate: {detail}",
+    "rateLimited": "the CA's rate limit was reached: {detail}",
     "rejectedIdentifier": "the CA rejects the name; use one in .internal, or your own certificate ({detail})",
     "invalidContact": "the CA rejects the email address; change it with orch cluster update --acme-email ({detail})",
 }

@@ -173,7 +173,9 @@ def _plan_order(item: HostCertificate, status: CertificateStatus, wanted: Wanted
         earliest_ms.append(min(_renewal_ms(status), record.suggested_unix_ms or status.not_after_unix_ms))
     elif len(recent) >= defaults.ACME_NEW_ORDERS:
         earliest_ms.append(recent[-defaults.ACME_NEW_ORDERS] + NEW_ORDERS_WINDOW_MS)
-        limit = f"this stack and those named like it have used up their {defaults.ACME_NEW_ORDERS} orders in 3 hours"
+        limit = (
+            f"the limit of {defaults.ACME_NEW_ORDERS} new orders in 3 hours per team or stack name prefix was reached"
+        )
     may_be_running = now_ms < max(record.unfinished_unix_ms, default=0) + wanted.order_timeout_ms
     if may_be_running:
         limit = ""  # The order that reached the limit may still succeed.

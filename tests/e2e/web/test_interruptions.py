@@ -86,10 +86,10 @@ def test_a_page_that_has_slept_is_stale_at_once(shop: Playground, sign_in: SignI
 
 def test_a_refused_page_shows_the_reason(shop: Playground, sign_in: SignIn) -> None:
     """A gateway that says why it refuses a page is not reported as silent."""
-    tab, reason = sign_in(shop), "ann has too many open pages"
+    tab, reason = sign_in(shop), "ann has too many open browser tabs"
     tab.page.route_web_socket("**/socket", lambda ws: ws.on_message(lambda _: ws.close(code=1013, reason=reason)))
     tab.page.reload()
-    expect(tab.page.locator(".stale")).to_contain_text("has too many open pages")
+    expect(tab.page.locator(".stale")).to_contain_text("has too many open browser tabs")
 
 
 def test_the_focus_stays_on_a_row_that_moves(shop: Playground, sign_in: SignIn) -> None:

@@ -183,7 +183,7 @@ def test_a_rate_limit_is_passed_on_without_control_characters(ca: Authority, *, 
     retry_after = formatdate(time.time() + 7200, usegmt=True) if as_date else "7200"
     Responder.answers["limited"] = 429, {"Retry-After": retry_after}, problem
     outcome = ca.ask(directory=f"{ca.responder_url}/limited")
-    assert outcome.error.startswith("the CA limits the rate: too [2J many {x}!")
+    assert outcome.error.startswith("the CA's rate limit was reached: too [2J many {x}!")
     assert len(outcome.error) < 500
     assert round(outcome.retry_after_ms / 3_600_000) == 2
 

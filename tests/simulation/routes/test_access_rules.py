@@ -217,7 +217,7 @@ async def test_forward_auth_is_bound_to_its_owner(world: World) -> None:
     assert "admits nobody until stack shop routes auth.test/verify" in said(await deploy())
     await world.deploy("auth", web=web("auth.test"))
     assert in_force(world).forward_auth_owner == "/stack shop"
-    assert said(await deploy()) == "stack auth now decides who enters a.test, instead of stack shop"
+    assert said(await deploy()) == "stack auth now controls access to a.test, instead of stack shop"
     await move_forward_auth("auth", "auth")
     assert not said(await deploy())
     await world.allow("evil", "auth.test")

@@ -126,9 +126,9 @@ def test_a_deploy_retries_at_once_and_hides_the_old_error(*, removes_stack: bool
 @simulated()
 async def test_a_failing_renewal_obeys_the_ca_and_ends_with_the_local_ca(world: World) -> None:
     await world.deploy(routed(HOST))
-    world.failure = Outcome(error="the CA limits the rate", retry_after_ms=DAY_S * 1000)
+    world.failure = Outcome(error="the CA's rate limit was reached", retry_after_ms=DAY_S * 1000)
     await world.skip(77.6 * DAY_S)
-    assert world.status().error == "the CA limits the rate"
+    assert world.status().error == "the CA's rate limit was reached"
     await world.deploy(routed(HOST))
     await world.skip(DAY_S - 600)
     assert (len(world.orders), world.status().source) == (2, CERTIFICATE_SOURCE_ACME)
@@ -190,7 +190,7 @@ def test_orders_and_kept_certificates_are_limited(monkeypatch: pytest.MonkeyPatc
         await world.deploy(routed(HOST, name="shop-b"))
         await world.deploy(routed("blog.example.com", name="blog"))
         assert (len(world.orders), len(world.hosts())) == (7, 4)
-        assert "have used up their 6 orders" in world.status().error
+        assert "limit of 6 new orders" in world.status().error
         await world.skip(3 * HOUR_S)
         assert (world.status().source, world.status().error) == (CERTIFICATE_SOURCE_ACME, "")
         assert len(world.cluster.store.all(IssuerKeys)[0].new_orders) == 1

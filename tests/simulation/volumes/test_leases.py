@@ -60,7 +60,7 @@ async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(harness:
     assert harness.answers()
     await asyncio.sleep(15)
     assert (harness.answers(), harness.copy.state) == (False, CURRENT)
-    assert "the lease of volume data has ended" in harness.controllers[0].tracker.status.notice
+    assert "fenced: the lease of volume data" in harness.controllers[0].tracker.status.notice
     await asyncio.sleep(20)
     assert harness.copy.state == DIVERGED
     harness.connect()
