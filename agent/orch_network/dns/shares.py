@@ -80,9 +80,9 @@ class FairShares:
 
 
 def _must_yield(permits_in_use: int, requester_permits: int) -> bool:
-    """Returns whether a stack or task with ``permits_in_use`` permits must give one up to another with ``requester_permits``.
+    """Returns whether a stack or task that has ``permits_in_use`` permits must give one up to a requester.
 
-    It must if the other has no permits, or at least two fewer. If a difference of one were enough, two busy tasks would
-    keep aborting each other's queries.
+    It must if the requester has no permits, or at least two fewer. If a difference of one were enough, two busy tasks
+    would keep aborting each other's queries.
     """
     return requester_permits == 0 or permits_in_use > requester_permits + 1

@@ -39,7 +39,7 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
         advice = outage_advice(snapshot, trouble.volume, trouble.node_id, trouble.standby_node_id)
         summary = "waits for you to fail it over" if advice.offers_failover else "cannot fail over"
         if trouble.has_lease_ended:
-            summary += f", and its tasks on {node} cannot answer, because their lease has ended"
+            summary += f", and its tasks on {node} are fenced, because their lease has expired"
         yield ClusterProblem(
             f"volume/{trouble.volume}/failover",
             Severity.CRITICAL,

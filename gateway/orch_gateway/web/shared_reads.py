@@ -34,8 +34,8 @@ class SharedReads:
     async def result(self, key: Hashable, cache_version: object, read: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Returns the result of `read` for a key, reusing a running or cached read if possible.
 
-        `cache_version` is any value that changes when the data should be read again, such as the number of a polling round.
-        A finished read is reused only if it succeeded and had the same `cache_version`.
+        `cache_version` is any value that changes when the data should be read again, such as the number of a polling
+        round. A finished read is reused only if it succeeded and had the same `cache_version`.
         """
         if key not in self._reads or not self._reads[key].serves(cache_version):
             now_s = time.monotonic()

@@ -81,9 +81,9 @@ def _access_rules_among(services: Iterable[Service], host: str) -> HostAccessRul
 def present_access_rules(reader: StoreReader, host: str, new_services: Sequence[Service]) -> HostAccessRules | None:
     """Returns the access rules that some services inherit for a host from their owner, or None.
 
-    `new_services` are the services that will serve the host. Their owner is their stack, or the service itself if it has no
-    stack. If the owner already claims the host or its wildcard, the result is the rules in force there. Otherwise it is
-    the rules that were recorded when the owner stopped serving the host or its wildcard.
+    `new_services` are the services that will serve the host. Their owner is their stack, or the service itself if it
+    has no stack. If the owner already claims the host or its wildcard, the result is the rules in force there.
+    Otherwise it is the rules that were recorded when the owner stopped serving the host or its wildcard.
     """
     ids = {key for service in new_services for key in (service.id, service.stack_id) if key}
     names = (host, wildcard_of(host))

@@ -31,8 +31,8 @@ def dependent_tasks(
         reader: the cluster state.
         volumes: the names of the volumes.
         node_id: the node that has the data. It may have been removed.
-        include_unschedulable: whether to include replicas that own none of these copies, and that currently cannot or will not
-            run on the node.
+        include_unschedulable: whether to include replicas that own none of these copies, and that currently cannot
+            or will not run on the node.
     """
     names = frozenset(volumes)
     if not names:

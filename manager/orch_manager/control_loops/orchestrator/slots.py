@@ -113,8 +113,8 @@ def decide(context: ServiceContext) -> Decisions:
     decisions = _decide(slots)
     if stable is not None:
         if stable_revision.has_additional_canaries(context.service, slots.desired_count):
-            # A paused rollout and `_fallback_tasks` both create tasks of the stable revision. Drop those, because the stable
-            # revision is reconciled separately and already has a task in each slot.
+            # A paused rollout and `_fallback_tasks` both create tasks of the stable revision. Drop those, because the
+            # stable revision is reconciled separately and already has a task in each slot.
             decisions.actions = [
                 each for each in decisions.actions if not (isinstance(each, Create) and each.is_stable)
             ]

@@ -64,7 +64,7 @@ class Scheduler:
         self._on_round = on_round
         self._nodes = NodeSet()
         self._quotas = QuotaLedger()
-        #: The tasks to place, by ID. The value is the task's `_equivalence_hash` from its last failed placement, or None.
+        #: The tasks to place, by ID. The value is the `_equivalence_hash` of the last failed placement, or None.
         self._pending: dict[str, bytes | None] = {}
         #: The tasks that have found no node and wait for a change, by ID, with the same values as in `_pending`.
         self._unplaced: dict[str, bytes | None] = {}
