@@ -138,11 +138,11 @@ def test_a_node_from_before_the_previous_release_stops_the_upgrade() -> None:
 def test_a_manager_counts_only_while_it_votes() -> None:
     """Its agent can be ready while its manager is locked or catching up."""
     info = cluster(manager := node("m1"))
-    assert not decisions.trouble(manager, info)
+    assert not decisions.unhealthy_reason(manager, info)
     info.members[0].learner = True
-    assert decisions.trouble(manager, info)
+    assert decisions.unhealthy_reason(manager, info)
     info.members[0].learner = info.members[0].reachable = False
-    assert decisions.trouble(manager, info)
+    assert decisions.unhealthy_reason(manager, info)
 
 
 def test_the_quorum_is_interrupted_only_on_request() -> None:

@@ -29,7 +29,7 @@ def resolve(name: str, stack: str, *zones: zone.Zone) -> list[str] | None:
     return None if found is None else [socket.inet_ntoa(address) for address in found.ipv4]
 
 
-@pytest.mark.parametrize("asker", ["proxy", ""])
+@pytest.mark.parametrize("requester", ["proxy", ""])
 @pytest.mark.parametrize(
     "name",
     ["db", "tasks.db", "1.db", "db.public", "blog_db", "blog_db.public", "blog_db.1.taskblog", "api.example.com"],
