@@ -59,7 +59,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "services": Subcommand("stack.manage:LIST_SERVICES", "List the services of a stack"),
             "rm": Subcommand("stack.remove:RM", "Remove stacks", aliases=("remove",)),
             "down": Subcommand(
-                "stack.remove:DOWN", "Remove a stack; by default, the one that `orch up` deploys", shortcuts=("down",)
+                "stack.remove:DOWN",
+                "Remove a stack; by default, that of the stack file in this directory",
+                shortcuts=("down",),
             ),
             "stop": Subcommand("stack.manage:STOP", "Stop a stack or some of its services for maintenance"),
             "start": Subcommand("stack.manage:START", "Start a stopped stack, or some of its services"),
@@ -91,8 +93,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         },
     ),
     "rollout": CommandGroup(
-        "Control the rolling update of a stack or service",
+        "Follow and control the rolling update of a stack or service",
         {
+            "status": Subcommand("rollout:STATUS", "Wait until a rollout has finished, and show its progress"),
+            "history": Subcommand("rollout:HISTORY", "List the releases of a stack, or of a service's stack"),
+            "restart": Subcommand(
+                "rollout:RESTART", "Restart a service, or a stack without its jobs, in a rolling update"
+            ),
             "pause": Subcommand("rollout:PAUSE", "Pause a rollout"),
             "resume": Subcommand("rollout:RESUME", "Continue a paused rollout"),
             "promote": Subcommand("rollout:PROMOTE", "Promote the canaries, and update the remaining tasks"),

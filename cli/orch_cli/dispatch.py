@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Mapping, Sequence
 from importlib import import_module
+from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, NEXT_LINE, UsageError
 from orch_cli.help import group_help, subgroups, top_level_help
 from orch_cli.parser import Parser, global_parser, parse_global_options
-from orch_cli.suggestions import reordered, unknown_command
+from orch_cli.suggestions import reordered, split_compose, unknown_command
 from orch_proto.version import VERSION
 
 if TYPE_CHECKING:
@@ -25,6 +27,8 @@ _SHORTCUTS = {
     for name, command in group.commands.items()
     for shortcut in (*command.shortcuts, *command.hidden_shortcuts)
 }
+#: A command that advice quotes. The groups are its name and the arguments that follow, if any.
+_QUOTED_COMMAND = re.compile(r"`orch ([a-z][a-z-]*(?: [a-z][a-z-]*)*)([^`]*)`")
 
 
 class Invocation(NamedTuple):
@@ -68,7 +72,7 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         rest.insert(0, second)
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
-        raise unknown_command("", [first, *rest], [*subgroups(), *_SHORTCUTS])
+        raise _with_details(unknown_command("", words, [*subgroups(), *_SHORTCUTS]), words)
     if rest and rest[0] in subgroups(group_name):
         group_name = f"{group_name} {rest.pop(0)}"
     group = GROUPS[group_name]
@@ -80,7 +84,7 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
         return EXIT_OK if rest else EXIT_ERROR
     name = _canonical_name(rest[0], group.commands)
     if name is None:
-        raise unknown_command(group_name, rest, [*group.listed, *subgroups(group_name)])
+        raise _with_details(unknown_command(group_name, rest, [*group.listed, *subgroups(group_name)]), rest)
     arguments = rest[1:]
     typed = " ".join(words[: len(words) - len(arguments)])
     try:
@@ -88,7 +92,49 @@ def _find_command(words: list[str], options: argparse.Namespace) -> Invocation |
     except UsageError as error:
         if words[0] == "ls":  # The user may have swapped the words, as in `orch ls nodes`.
             error.advice = reordered(words) or error.advice
+        error.advice = _QUOTED_COMMAND.sub(_with_arguments, error.advice)
         raise
+
+
+def _with_details(error: UsageError, words: Sequence[str]) -> UsageError:
+    """Completes the advice for an unknown command, so that the user's next attempt works, and returns the error.
+
+    The suggested commands get their arguments. If `words` has flags that the first suggested command lacks, a line for
+    each flag says what to use instead.
+    """
+    first = _QUOTED_COMMAND.search(error.advice)
+    parser = _parser_named(first[1]) if first else None
+    if words[0] == "compose":
+        _, words = split_compose(words)
+    if parser:
+        replacements = dict(map(parser.replacement, takewhile(lambda word: word != "--", words[1:])))
+        for flag, advice in replacements.items():
+            if advice and advice not in error.advice:
+                error.advice += f"{NEXT_LINE}{flag}: {advice}"
+    error.advice = _QUOTED_COMMAND.sub(_with_arguments, error.advice)
+    return error
+
+
+def _with_arguments(quoted: re.Match[str]) -> str:
+    """Adds the arguments to a command that is quoted without any."""
+    parser = None if quoted[2] else _parser_named(quoted[1])
+    return f"`{parser.synopsis()}`" if parser else quoted[0]
+
+
+def _parser_named(spelling: str) -> Parser | None:
+    """Returns the parser of a shortcut or of a command such as ``secret create``, or None if there is none."""
+    group_name, _, name = spelling.rpartition(" ")
+    group_name, name = _SHORTCUTS.get(spelling, (group_name, name))
+    if group_name not in GROUPS or name not in GROUPS[group_name].commands:
+        return None
+    return _make_parser(group_name, name, spelling)
+
+
+def _make_parser(group_name: str, name: str, typed: str) -> Parser:
+    command = GROUPS[group_name].commands[name]
+    parser = Parser(f"{group_name} {name}", prog=f"orch {typed}", description=command.help, allow_abbrev=False)
+    _load_handler(command).configure(parser)
+    return parser
 
 
 def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -> str | None:
@@ -106,11 +152,8 @@ def parse(
     Raises:
         UsageError: the arguments are invalid.
     """
-    command = GROUPS[group_name].commands[name]
-    handler = _load_handler(command)
-    typed = typed or f"{group_name} {name}"
-    parser = Parser(f"{group_name} {name}", prog=f"orch {typed}", description=command.help, allow_abbrev=False)
-    handler.configure(parser)
+    handler = _load_handler(GROUPS[group_name].commands[name])
+    parser = _make_parser(group_name, name, typed or f"{group_name} {name}")
     try:
         arguments = parser.parse_words(list(words), options_first=handler.options_first)
     except UsageError as error:

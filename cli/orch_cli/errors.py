@@ -23,6 +23,9 @@ EXIT_UNREACHABLE = 5
 EXIT_UNKNOWN_FLAG = 125
 EXIT_PLAN_ERROR = 255
 
+#: Separates the lines of an error's advice, and indents them as `format_error` indents the first.
+NEXT_LINE = "\n      "
+
 
 class CliError(ExplainedError):
     """An error that ends a command.
@@ -46,7 +49,7 @@ class UsageError(CliError):
 def format_error(what: str, why: str = "", advice: str = "", *, label: str = "orch") -> str:
     """Formats an error with the failure and its reason on the first line, and the advice on the second."""
     first = f"{label}: {what}: {why}" if why else f"{label}: {what}"
-    return f"{first}\n      {advice}" if advice else first
+    return f"{first}{NEXT_LINE}{advice}" if advice else first
 
 
 def print_error(error: ExplainedError) -> None:

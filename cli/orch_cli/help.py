@@ -18,7 +18,8 @@ orch runs the services of Compose files on a cluster of Linux hosts. To get star
   orch status               Check that all is well"""
 _CONCLUSION: Final = """\
 Run `orch COMMAND --help` for a command's options, or for the commands of a group.
---host or ORCH_HOST selects a cluster, --stale reads it without a leader, and ORCH_DEBUG=1 shows tracebacks."""
+--host or ORCH_HOST selects a cluster, and ORCH_DEBUG=1 shows tracebacks.
+If most managers are down, --stale still shows what one manager last knew, which may be out of date."""
 _WIDTH: Final = 100
 
 #: The entries under each heading of ``orch --help``: first the shortcuts for daily work, and then the groups.
@@ -51,6 +52,7 @@ EXAMPLES: Final[Mapping[str, Mapping[str, str]]] = {
         "Remove the stack of the current directory, and keep its volumes": "orch down",
         "Remove a stack and delete its volumes": "orch down --volumes shop",
     },
+    "rollout status": {"Wait up to two minutes for an update": "orch rollout status --timeout 2m shop_web"},
     "rollout undo": {
         "Return a stack to its last successful release": "orch rollback shop",
         "Return it to a release that `orch stack history shop` lists": "orch rollback --to 3 shop",
@@ -82,7 +84,13 @@ EXAMPLES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "task cp": {"Copy a file out of a task": "orch cp shop_web.1:/etc/nginx/nginx.conf ."},
     "image build": {"Build the Dockerfile of the current directory": "orch build -t shop/web:2 ."},
-    "secret create": {"Create a secret from a file": "orch secret create db_password password.txt"},
+    "secret create": {
+        "Create a secret from a file": "orch secret create db_password password.txt",
+        "Read the value from standard input": "printf %s 's3cret' | orch secret create db_password -",
+    },
+    "user create": {"Create a user who can only read": "orch user create --role read ann"},
+    "node update": {"Label a node": "orch node update --label-add disk=ssd node-2"},
+    "task port-forward": {"Reach port 80 of a service at localhost:8080": "orch port-forward shop_web 8080:80"},
     "system status": {"Check the whole cluster": "orch status", "Check one stack": "orch status shop"},
     "system explain": {"Find out why a service is not running": "orch explain shop_web"},
     "system ui": {"Print the sign-in address instead of opening a browser": "orch ui --no-browser"},

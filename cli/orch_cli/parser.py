@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import argparse
 import os
-from typing import Any, NoReturn
+import re
+from typing import Any, Final, NoReturn
 
-from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
-from orch_cli.help import example_lines
-from orch_cli.substitutes import RENAMED_FLAGS, SUBSTITUTES
+from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, NEXT_LINE, UsageError
+from orch_cli.help import EXAMPLES, example_lines
+from orch_cli.suggestions import flag_advice, without_kind
 from orch_support.text import parse_boolean
+
+#: How a synopsis shows a positional argument, by its ``nargs``.
+_SHAPES: Final[dict[object, str]] = {"?": "[{}]", "*": "[{}...]", "+": "{}...", argparse.REMAINDER: "[{}...]"}
 
 
 class Parser(argparse.ArgumentParser):
@@ -19,6 +23,8 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**options)
         #: The canonical group and name of the command, such as ``stack deploy``.
         self._command = command
+        #: The result of `synopsis`, saved before parsing, during which argparse changes the arguments' declarations.
+        self._synopsis = ""
         self.color = False  # Python 3.14 colours help, and `EscapingStream` would show the sequences as text
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
@@ -40,7 +46,7 @@ class Parser(argparse.ArgumentParser):
             if action is None and self._starts_with_switch(word):
                 rest[:0] = [word[:2], f"-{word[2:]}"]  # -it becomes -i -t
             elif action is None:
-                self._refuse_replaced_flag(name)
+                self._refuse_replaced_flag(word)
                 plain.append(word)
             elif action.const is True:  # a switch
                 try:
@@ -56,22 +62,53 @@ class Parser(argparse.ArgumentParser):
             else:
                 plain.append(word)
         parse = self.parse_args if options_first else self.parse_intermixed_args
+        self._synopsis = self.synopsis()
         arguments = parse(plain + rest)
         vars(arguments).update(switches)
+        self._remove_kinds(arguments)
         return arguments
 
-    def _refuse_replaced_flag(self, flag: str) -> None:
-        """Raises `UsageError` with advice if an unknown flag was renamed or comes from another tool.
+    def _remove_kinds(self, arguments: argparse.Namespace) -> None:
+        """Replaces kubectl's KIND/NAME by NAME in the positional arguments that take an object of that kind."""
+        for action in self._positional_actions():
+            groups = re.split("[|=]", str(action.metavar).lower())
+            value = getattr(arguments, action.dest)
+            if "file" in groups or "image" in groups:  # A path or an image may look the same, as in deploy/shop.yml.
+                continue
+            if isinstance(value, str):
+                setattr(arguments, action.dest, without_kind(value, groups))
+            elif isinstance(value, list):
+                setattr(arguments, action.dest, [without_kind(each, groups) for each in value])
 
-        The advice is in `orch_cli.substitutes`. For any other word, this does nothing.
+    def _positional_actions(self) -> list[argparse.Action]:
+        return [action for action in self._actions if not action.option_strings]
+
+    def replacement(self, word: str) -> tuple[str, str]:
+        """Returns the flag in a word such as ``--output=json`` or ``-ojson``, and what to use instead of that flag.
+
+        The advice is empty if the word is no flag, the command has the flag, or no replacement is known.
         """
-        if not flag.startswith("-"):
-            return
-        advice = SUBSTITUTES.get(f"{self._command} {flag}")
-        if not advice and RENAMED_FLAGS.get(flag) in self._option_string_actions:
-            advice = f"use {RENAMED_FLAGS[flag]}"
+        flag = word.partition("=")[0] if word.startswith("--") else word[:2]
+        if not flag.startswith("-") or flag in self._option_string_actions:
+            return flag, ""
+        filters = [f"{key}=" for key in self.get_default("filter_keys") or ()]
+        names = [name for action in self._positional_actions() for name in str(action.metavar).split("|")]
+        return flag, flag_advice(self._command, flag, {*self._option_string_actions, *filters, *names})
+
+    def _refuse_replaced_flag(self, word: str) -> None:
+        """Raises `UsageError` with advice if a word is a flag that was renamed or comes from another tool."""
+        flag, advice = self.replacement(word)
         if advice:
             raise UsageError(f"`{self.prog}` has no flag {flag}", "", advice, status=EXIT_UNKNOWN_FLAG)
+
+    def synopsis(self) -> str:
+        """Returns the command with its required options and its arguments, as in ``orch secret create NAME [FILE]``."""
+        return self._synopsis or " ".join([self.prog, *self._argument_words()])
+
+    def _argument_words(self) -> list[str]:
+        required = [action for action in self._actions if action.option_strings and action.required]
+        words = [f"{action.option_strings[-1]} {action.metavar or action.dest.upper()}" for action in required]
+        return words + [_SHAPES.get(action.nargs, "{}").format(action.metavar) for action in self._positional_actions()]
 
     def _starts_with_switch(self, word: str) -> bool:
         """Returns whether a word combines short options, as in ``-it``."""
@@ -85,10 +122,13 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Raises `UsageError` for a parse error, instead of exiting as argparse does."""
+        lines = [f"usage: {self.synopsis()}"] if self._command else []
+        lines += [f"example: {example}" for example in EXAMPLES.get(self._command, {}).values()][:1]
+        lines.append(f"see `{self.prog} --help` for the options")
         raise UsageError(
             f"invalid arguments for `{self.prog}`",
             message,
-            f"see `{self.prog} --help`",
+            NEXT_LINE.join(lines),
             status=EXIT_UNKNOWN_FLAG if _is_about_a_flag(message) else EXIT_ERROR,
         )
 
@@ -115,7 +155,7 @@ def global_parser() -> Parser:
         "--stale",
         action="store_true",
         default=os.environ.get("ORCH_STALE", "") not in ("", "0"),
-        help="read a manager's own copy of the state, which may be outdated but needs no leader",
+        help="show what one manager last knew, which may be out of date; works even if most managers are down",
     )
     parser.add_argument("-v", "--version", action="store_true", help="show the client version")
     parser.add_argument("-h", "--help", action="store_true", help="list the commands")

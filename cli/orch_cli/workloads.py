@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 
 import orch
 from orch_cli.substitutes import NOUNS
+from orch_cli.suggestions import without_kind
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_job, is_standalone, is_stopped
 from orch_proto.objects_pb2 import Service, Stack
@@ -26,8 +27,8 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
         NotFound: no stack or service matches.
         InvalidArgument: both a stack and a service match.
     """
-    kind, _, name = reference.partition("/")
-    if name and NOUNS.get(kind, kind) == "service":  # Accept kubectl's form, as in deployment/web.
+    name = without_kind(reference, ["service"])
+    if name != reference:  # The parser leaves deployment/web unchanged if the argument may also be a file.
         return await cluster.services.get(name)
     found: list[Stack | Service] = []
     with suppress(orch.NotFound):
@@ -37,6 +38,8 @@ async def find_workload(cluster: orch.Client, reference: str) -> Stack | Service
     found = [each for each in found if name_of(each) == reference] or found
     if not found:
         advice = "`orch ls` lists the stacks, and `orch service ls` the services"
+        if reference in NOUNS:  # as in `kubectl rollout restart deployment web`
+            advice = f"leave out the word {reference}, and give only the name"
         raise orch.NotFound(f"cannot find '{reference}'", "no stack or service has this name or ID", advice)
     if len(found) > 1:
         advice = f"use {found[0].id} for the stack, or {found[1].id} for the service"
@@ -76,7 +79,7 @@ async def suggesting_command(cluster: orch.Client, verb: str, reference: str) ->
 
 def _stack_command(verb: str, name: str) -> str:
     if verb == "restart":
-        return f"orch service restart $(orch stack services -q {name})"
+        return f"orch rollout restart {name}"
     return f"orch stack {verb} {name}"
 
 

@@ -17,6 +17,7 @@ from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.networks import members
 from orch_cli.output.objects import to_json
+from orch_cli.suggestions import without_kind
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document, timestamp_ms
 from orch_docker.images import image_document
@@ -114,6 +115,10 @@ class ObjectInspector:
         if inexact:
             _, first = next(iter(inexact.values()))
             return first
+        for kind in kinds:  # An image may be named like kubectl's deployment/web, so that form is tried last.
+            name = without_kind(reference, [kind])
+            if name != reference:
+                return await self.describe(kind, name)
         advice = "list them with orch ps -a, orch service ls or orch images"
         raise NotFound(f"cannot find '{reference}'", "no object has this name or ID", advice)
 

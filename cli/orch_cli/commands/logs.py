@@ -54,7 +54,9 @@ def parse_tail(text: str) -> int:
         return -1
     if is_decimal(text):
         return int(text)
-    raise UsageError(f"invalid --tail {text!r}", "expected a number of lines or all", "use --tail 20")
+    raise UsageError(
+        f"invalid --tail {text!r}", "expected a number of lines or all", "use --tail 20, or --stack NAME for a stack"
+    )
 
 
 async def _run(arguments: argparse.Namespace) -> int:

@@ -1,4 +1,4 @@
-"""``orch rollout`` and ``orch rollback``: pause, resume, promote or undo the rollout of a stack or a service."""
+"""``orch rollout`` and ``orch rollback``: follow and control the rollout of a stack or a service."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from typing import Final
 import orch
 from orch_cli.commands.service import change_services
 from orch_cli.commands.stack.deploy import add_rollback_options, run_rollback
+from orch_cli.commands.stack.releases import add_history_options, run_history
 from orch_cli.connection import connect, for_each
-from orch_cli.errors import UsageError
+from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.options.stack_files import add_lookup_options, stack_name
-from orch_cli.output.waiting import Waiter, add_wait_options
+from orch_cli.output.waiting import Waiter, add_timeout_options, add_wait_options
 from orch_cli.workloads import find_workload, name_of
 from orch_model.services.canary import awaits_promotion, promotion_refusal
-from orch_model.services.releases import PAUSED, UNFINISHED
+from orch_model.services.modes import is_job, is_stopped
+from orch_model.services.releases import PAUSED, ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
@@ -24,6 +26,119 @@ from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
 
 def _configure_references(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="STACK|SERVICE", nargs="+", help="name, ID or ID prefix")
+
+
+def _configure_change(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
+    add_wait_options(parser)
+
+
+def _add_reference(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reference", metavar="STACK|SERVICE", help="name, ID or ID prefix")
+
+
+# ---- status ------------------------------------------------------------------------------------------
+
+
+def _configure_status(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "The exit statuses are those of orch deploy."
+    _add_reference(parser)
+    add_timeout_options(parser)
+
+
+def _has_requested_rollback(service: Service, since_unix_ms: int = 0) -> bool:
+    """Returns whether a user has rolled a service back, and that rollback was not over before `since_unix_ms`.
+
+    Such a rollback is the rollout to wait for, whereas an automatic rollback means that the rollout has failed.
+    """
+    status = service.update_status
+    is_earlier = 0 < status.completed_at_unix_ms < since_unix_ms
+    return status.state in ROLLBACK_STATES and not status.is_automatic_rollback and not is_earlier
+
+
+async def _run_status(arguments: argparse.Namespace) -> int:
+    waiter = Waiter(arguments)
+    async with connect(arguments, waiter.on_notice) as cluster:
+        found = await find_workload(cluster, arguments.reference)
+        name = name_of(found)
+        if isinstance(found, Stack):
+            stack, command = name, f"orch stack ps {name} --no-trunc"
+            services = await cluster.services.list(stack=name)
+            if any(_has_requested_rollback(each, found.current.deployed_at_unix_ms) for each in services):
+                remaining = [each for each in services if not each.pending_delete]
+                updates = cluster.services.wait(*remaining, timeout_s=waiter.left_s, rolling_back=True)
+            else:
+                updates = cluster.stacks.wait(name, timeout_s=waiter.left_s)
+        else:
+            stack, command = "", f"orch service ps {name} --no-trunc"
+            services = [found]
+            # An automatic rollback is a failure even if it was over before this command started.
+            since_unix_ms = found.update_status.started_at_unix_ms if found.update_status.is_automatic_rollback else 0
+            rolling_back = _has_requested_rollback(found)
+            updates = cluster.services.wait(
+                found, timeout_s=waiter.left_s, since_unix_ms=since_unix_ms, rolling_back=rolling_back
+            )
+        status = await waiter.wait(cluster, updates, f"the rollout of {name}", command, stack)
+        if status != EXIT_OK or waiter.is_interrupted:
+            return status
+        services = await cluster.services.list(stack=stack) if stack else [await cluster.services.get(found.id)]
+        if not arguments.quiet:
+            result = "has reached its canary" if any(map(awaits_promotion, services)) else "has finished"
+            print(f"The rollout of {name} {result}", flush=True)
+        return await waiter.wait_for_routes(cluster, stack or services)
+
+
+# ---- history -----------------------------------------------------------------------------------------
+
+
+def _configure_history(parser: argparse.ArgumentParser) -> None:
+    _add_reference(parser)
+    add_history_options(parser)
+
+
+async def _run_history(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        found = await find_workload(cluster, arguments.reference)
+        name = name_of(found)
+        if isinstance(found, Service):
+            if not found.stack_id:
+                advice = f"`orch explain {name}` lists its updates and rollbacks"
+                raise orch.FailedPrecondition(f"service {name} has no releases", "it is not part of a stack", advice)
+            found = await cluster.stacks.get(found.stack_id)
+            note(f"Showing the releases of stack {name_of(found)}, to which {name} belongs")
+    arguments.stack = name_of(found)
+    return await run_history(arguments)
+
+
+# ---- restart -----------------------------------------------------------------------------------------
+
+
+def _restarts_with_stack(service: Service) -> bool:
+    """Returns whether a restart of a stack includes a service.
+
+    Jobs and one-shot tasks, such as migrations, must not run again. A sidecar restarts with its main service.
+    """
+    runs_once = is_job(service) or service.has_completed
+    return not (runs_once or is_stopped(service) or service.rolls_with_pod or service.pending_delete)
+
+
+async def _run_restart(arguments: argparse.Namespace) -> int:
+    services: list[Service] = []
+    async with connect(arguments) as cluster:
+        for reference in arguments.references:
+            found = await find_workload(cluster, reference)
+            if isinstance(found, Service):
+                services.append(found)
+                continue
+            name = name_of(found)
+            running = list(filter(_restarts_with_stack, await cluster.services.list(stack=name)))
+            if not running:
+                why = "it has only jobs, one-shot tasks and stopped services"
+                advice = f"`orch stack services {name}` shows their state"
+                raise orch.FailedPrecondition(f"cannot restart stack {name}", why, advice)
+            services += running
+    arguments.references = list(dict.fromkeys(map(name_of, services)))
+    return await change_services(arguments, rollback=False)
 
 
 # ---- pause, resume -----------------------------------------------------------------------------------
@@ -67,11 +182,6 @@ async def _run_pause(arguments: argparse.Namespace) -> int:
             print(f"{name}: {paused.update_status.message}; continue with `orch rollout resume {name}`", flush=True)
 
         return await _for_each_service(cluster, arguments.references, "pause", pause)
-
-
-def _configure_resume(parser: argparse.ArgumentParser) -> None:
-    _configure_references(parser)
-    add_wait_options(parser)
 
 
 async def _run_resume(arguments: argparse.Namespace) -> int:
@@ -149,7 +259,7 @@ async def _run_promote(arguments: argparse.Namespace) -> int:
 
 def _configure_undo(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "--to, --keep-secrets and --force apply only to a stack."
-    text = "a name, an ID or a stack file (default: the stack file that orch up finds)"
+    text = "a name, an ID or a stack file (default: $COMPOSE_FILE, stack.yml or compose.yaml)"
     parser.add_argument("reference", metavar="STACK|SERVICE|FILE", nargs="?", help=text)
     add_lookup_options(parser)
     add_rollback_options(parser)
@@ -159,7 +269,7 @@ async def _run_undo(arguments: argparse.Namespace) -> int:
     if arguments.reference == "":  # An unset variable in a script must not select the stack of the current directory.
         raise UsageError("cannot roll back", "the name is empty", "`orch ls` lists the stacks")
     arguments.stack = stack_name(arguments, arguments.reference or "")
-    if arguments.stack != arguments.reference:  # the name comes from a stack file
+    if arguments.stack != arguments.reference:  # the name comes from --stack or a stack file
         return await run_rollback(arguments)
     async with connect(arguments) as cluster:
         found = await find_workload(cluster, arguments.reference)
@@ -173,7 +283,10 @@ async def _run_undo(arguments: argparse.Namespace) -> int:
     return await change_services(arguments, rollback=True)
 
 
+STATUS: Final = CommandHandler(_configure_status, _run_status)
+HISTORY: Final = CommandHandler(_configure_history, _run_history)
+RESTART: Final = CommandHandler(_configure_change, _run_restart)
 PAUSE: Final = CommandHandler(_configure_references, _run_pause)
-RESUME: Final = CommandHandler(_configure_resume, _run_resume)
+RESUME: Final = CommandHandler(_configure_change, _run_resume)
 PROMOTE: Final = CommandHandler(_configure_promote, _run_promote)
 UNDO: Final = CommandHandler(_configure_undo, _run_undo)

@@ -87,7 +87,8 @@ def read_files(
 
 
 def add_lookup_options(parser: argparse.ArgumentParser) -> None:
-    """Adds ``--compose-file`` and ``--env-file``, with which `stack_name` finds a stack's name in its file."""
+    """Adds ``--stack``, ``--compose-file`` and ``--env-file``, from which `stack_name` finds a stack's name."""
+    parser.add_argument("--stack", metavar="NAME", help="name of the stack; overrides the name in a stack file")
     repeatable = partial(parser.add_argument, action="append", default=[], metavar="FILE")
     repeatable("-c", "--compose-file", help="stack file to take the stack's name from, if no name is given")
     repeatable("--env-file", help="variables for interpolating the stack file (default: .env next to the file)")
@@ -104,13 +105,18 @@ def stack_name(arguments: argparse.Namespace, word: str = "") -> str:
         word: a stack file, a name, which is returned as it is, or "" for the default file.
 
     Raises:
-        UsageError: there is no default file, or a name is given together with a file.
+        UsageError: there is no default file, ``--stack`` is empty, or a name is given with a file or ``--stack``.
         CliError: the file is not valid.
     """
     if word and not word.endswith((".yml", ".yaml")):
-        if arguments.compose_file:
-            raise UsageError("more than one stack was given", f"{word} and --compose-file", "give a name or a file")
+        if arguments.compose_file or arguments.stack is not None:
+            flag = "--compose-file" if arguments.compose_file else "--stack"
+            raise UsageError("more than one stack was given", f"{word} and {flag}", "give only one of them")
         return word
+    if arguments.stack == "":  # An unset variable in a script must not select the stack of the current directory.
+        raise UsageError("invalid --stack", "the name is empty", "`orch ls` lists the stacks")
+    if arguments.stack:
+        return str(arguments.stack)
     files = argparse.Namespace(
         compose_file=[*arguments.compose_file, word], env_file=arguments.env_file, stack="", words=[], profile=[]
     )

@@ -57,6 +57,12 @@ def add_wait_options(parser: argparse.ArgumentParser, goal: str = "the services 
     `goal` says what the command waits for, for the help text.
     """
     parser.add_argument("-d", "--detach", action="store_true", help=f"do not wait for {goal}")
+    add_timeout_options(parser)
+
+
+def add_timeout_options(parser: argparse.ArgumentParser) -> None:
+    """Adds ``--timeout`` and ``--quiet`` to a command that always waits, and so has no ``--detach``."""
+    parser.set_defaults(detach=False)
     minutes = defaults.DEPLOY_TIMEOUT_MS // 60_000
     parser.add_argument("--timeout", default="", metavar="DURATION", help=f"how long to wait (default: {minutes}m)")
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")

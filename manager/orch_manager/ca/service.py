@@ -321,7 +321,9 @@ class CAService(WebUiSessionService, CAServicer):
             )
         if not request.team and role is CertificateRole.USER_DEPLOY:
             raise InvalidArgument(
-                what, "a user with the role deploy must belong to a team", "add --team TEAM, or use --role admin"
+                what,
+                "a user with the role deploy must belong to a team",
+                "add --team TEAM, or use --role read or --role admin",
             )
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
         caller = current_call().caller

@@ -65,7 +65,7 @@ def test_examples_are_valid(command: str, capsys: pytest.CaptureFixture[str]) ->
     shown = help_of(command, capsys)
     for example in EXAMPLES[command].values():
         assert f"\n  {example}\n" in shown
-        words = shlex.split(example)[1:]
+        words = shlex.split(example.rpartition("| ")[2])[1:]
         assert isinstance(dispatch(words), Invocation)
         assert words[:2] == [group, name] or words[0] in GROUPS[group].commands[name].shortcuts
 

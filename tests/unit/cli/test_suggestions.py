@@ -20,6 +20,9 @@ from support.paths import ROOT
 #: What users of Docker, Compose, Swarm and kubectl type, and what the error must name.
 GUESSES = {
     "get pods": "orch task ls",
+    "get deployment web -o yaml": "orch service inspect",
+    "logs web -c app": "one container",
+    "rollout status -w web": "leave it out",
     "get deploy": "orch service ls",
     "get ingresses": "orch route ls",
     "get events": "orch events",
@@ -39,15 +42,42 @@ GUESSES = {
     "services": "orch service ls",
     "ls nodes": "orch node ls",
     "pod logs web": "orch service logs",
-    "rollout status web": "orch explain",
-    "rollout restart web": "orch service restart",
-    "rollout history web": "orch stack history",
+    "wait web": "orch rollout status STACK|SERVICE",
+    "node top": "orch ui",
+    "auth whoami": "orch context ls",
+    "diff -f shop.yml": "use `orch plan",
+    "delete secret key": "`orch secret rm NAME...`",
+    "join": "`orch cluster join --token TOKEN HOST[:PORT]`",
+    "create secret generic key --from-literal=a=b": "| orch secret create NAME -",
+    "config create app --from-file=app.ini": "orch config create NAME FILE",
+    "get pods -o json": "--format json",
+    "service ls -ojson": "--format json",
+    "node ls -l disk=ssd": "--filter label=",
+    "service ls -n shop": "--filter stack=",
+    "logs --namespace=shop web": "--stack NAME",
+    "exec -n shop web sh": "shop_web",
+    "ps -A": "leave it out",
+    "service ls -w": "orch events",
+    "logs --previous web": "orch ps -a",
+    "up --dry-run": "orch plan",
+    "down -p shop": "--stack NAME",
+    "rollback -n shop": "--stack NAME",
+    "--context prod ps": "orch --host CONTEXT",
+    "ps --context prod": "orch --host CONTEXT",
+    "service update -e A=b web": "--env-add",
+    "compose -p shop down -v": "`orch down --stack shop -v`",
+    "compose -f a.yml --file=b.yml --ansi never up -d": "`orch up -c a.yml -c b.yml`",
+    "compose --project-name=shop ps": "`orch stack ps shop`",
+    "compose up --remove-orphans": "--prune",
+    "compose -p": "orch up",
+    "upgrade --install shop .": "orch deploy",
+    "uninstall shop": "orch down",
     "set image web web:2": "orch service update --image",
     "scale --replicas=3 web": "orch scale SERVICE=REPLICAS",
     "compose up -d": "orch up",
     "up -f shop.yml": "-c FILE",
     "stack logs shop": "orch logs --stack",
-    "stack restart shop": "orch service restart",
+    "stack restart shop": "orch rollout restart",
     "service delete web": "orch service rm",
     "service exec web sh": "orch task exec",
     "secret edit key": "orch deploy",
@@ -108,6 +138,37 @@ def test_the_wording_and_the_exit_statuses(capsys: pytest.CaptureFixture[str]) -
     assert capsys.readouterr().err == "orch: `orch events` has no flag --last\n      use --tail\n"
 
 
+def test_invalid_arguments_show_the_usage_and_an_example(capsys: pytest.CaptureFixture[str]) -> None:
+    """The user can correct the command without reading its help."""
+    assert main(["secret", "create"]) == EXIT_ERROR
+    assert capsys.readouterr().err.splitlines()[1:] == [
+        "      usage: orch secret create NAME [FILE]",
+        "      example: orch secret create db_password password.txt",
+        "      see `orch secret create --help` for the options",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "argument", "value"),
+    [
+        ("logs deployment/web pod/web.1", "targets", ["web", "web.1"]),
+        ("exec deploy/web ls svc/x", "target", "web"),
+        ("exec deploy/web ls svc/x", "command", ["ls", "svc/x"]),
+        ("scale deployments/web=3", "scales", ["web=3"]),
+        ("port-forward svc/web 80", "target", "web"),
+        ("node drain node/one", "references", ["one"]),
+        ("service rm node/one", "references", ["node/one"]),
+        ("rollback deploy/shop.yml", "reference", "deploy/shop.yml"),
+        ("pull node/app", "reference", "node/app"),
+    ],
+)
+def test_a_name_may_have_the_kind_in_front(line: str, argument: str, value: object) -> None:
+    """The form KIND/NAME of kubectl works if the command takes that kind. Paths and images stay as they are."""
+    invocation = dispatch(line.split())
+    assert not isinstance(invocation, int)
+    assert getattr(invocation.arguments, argument) == value
+
+
 def test_the_flags_of_another_program_are_left_alone() -> None:
     """Only orch's own flags are looked up."""
     assert not isinstance(dispatch(["run", "image", "--force", "--name", "x"]), int)
@@ -117,7 +178,8 @@ def test_every_row_is_used() -> None:
     """No row is about a command or flag that exists, and every replacement exists."""
     for words, advice in SUBSTITUTES.items():
         if words not in ("backup target", "compose"):
-            assert refusal(words).advice == advice
+            # The error adds the arguments of each command that the row names.
+            assert all(part in refusal(words).advice for part in advice.split("`")), words
     flags = {flag for _, _, parser in describe_commands(shortcuts=False)[1] for flag in parser._option_string_actions}
     assert set(RENAMED_FLAGS.values()) <= flags
     assert set(NOUNS.values()) <= GROUPS.keys()

@@ -33,7 +33,6 @@ from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
 from orch_cli.output.units import format_elapsed
 from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
-from orch_cli.questions import add_yes_option
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
@@ -65,7 +64,8 @@ def _add_grant_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--grant", action="store_true", help="grant the root-equivalent privileges that the stack needs, without asking"
     )
-    add_yes_option(parser, "granting root-equivalent privileges")
+    text = "answer yes to every question; the only one here is about privileges, so the effect is that of --grant"
+    parser.add_argument("-y", "--yes", action="store_true", help=text)
 
 
 def _configure_deploy(parser: argparse.ArgumentParser) -> None:

@@ -24,10 +24,16 @@ def release_number(text: str) -> int:
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK", help="name or ID of the stack")
+    add_history_options(parser)
+
+
+def add_history_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the output options that `run_history` reads."""
     add_list_options(parser, quiet="release numbers", no_trunc=True)
 
 
-async def _run_history(arguments: argparse.Namespace) -> int:
+async def run_history(arguments: argparse.Namespace) -> int:
+    """Lists the releases of the stack ``arguments.stack``, and returns the exit status."""
     async with connect(arguments) as cluster:
         releases = await cluster.stacks.history(arguments.stack)
     rows = history_rows(releases, in_full=arguments.no_trunc or arguments.format != "table")
@@ -56,5 +62,5 @@ async def _run_diff(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-HISTORY: Final = CommandHandler(_configure_history, _run_history)
+HISTORY: Final = CommandHandler(_configure_history, run_history)
 DIFF: Final = CommandHandler(_configure_diff, _run_diff)

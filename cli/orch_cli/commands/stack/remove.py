@@ -26,7 +26,7 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 def _configure_down(parser: argparse.ArgumentParser) -> None:
-    text = "a name or a stack file (default: the stack file that orch up finds)"
+    text = "a name or a stack file (default: $COMPOSE_FILE, stack.yml or compose.yaml)"
     parser.add_argument("stacks", metavar="STACK|FILE", nargs="*", help=text)
     add_lookup_options(parser)
     _add_options(parser)

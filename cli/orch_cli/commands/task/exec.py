@@ -42,6 +42,9 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     if not command:
         raise UsageError("no command was given", "expected one after the task", "for example: `orch exec web ls -l`")
+    if command[0].startswith("-") and "--" in command:  # as in `kubectl exec web -it -- sh`
+        advice = "put the options first, as in `orch exec -it shop_web sh`"
+        raise UsageError(f"cannot run {command[0]!r}", "everything after the task is the command", advice)
     if arguments.detach and (arguments.interactive or arguments.tty):
         raise UsageError(
             "--detach cannot be combined with -i or -t", "a detached command has no input", "remove those options"

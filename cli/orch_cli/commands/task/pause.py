@@ -11,6 +11,7 @@ from orch_cli.connection import apply_to_references, connect
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing, truncated_to
 from orch_cli.output.units import format_ago, format_memory
+from orch_cli.substitutes import NODE_USAGE
 from orch_proto.node_pb2 import ContainerProcess
 
 
@@ -62,8 +63,10 @@ async def _run_top(arguments: argparse.Namespace) -> int:
         try:
             processes = await cluster.tasks.top(arguments.target)
         except orch.NotFound as error:
-            if arguments.target in ("node", "nodes", "pod", "pods"):  # as in `kubectl top nodes`
-                error.advice = "for the usage of CPU and memory, use `orch stats`"
+            if arguments.target in ("node", "nodes"):  # as in `kubectl top nodes`
+                error.advice = NODE_USAGE
+            elif arguments.target in ("pod", "pods"):
+                error.advice = "for the usage of CPU and memory, use `orch stats --no-stream`"
             raise
     print_listing(PROCESSES, PROCESSES.rows(processes, no_trunc=arguments.no_trunc), arguments)
     return 0

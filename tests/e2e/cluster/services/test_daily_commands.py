@@ -37,11 +37,42 @@ def test_a_stack_is_managed_from_its_directory(
     clean.orch("scale", "daily_web=2")
     assert releases() == ["RELEASE=1"] * 2
     assert "`orch stack history daily`" in clean.orch("history", "daily", ok=False).stderr
-    assert "`orch stats`" in clean.orch("top", "nodes", ok=False).stderr
+    assert "`orch ui`" in clean.orch("top", "nodes", ok=False).stderr
     assert "--yes" in clean.orch("down", "--volumes", ok=False).stderr
     assert len(releases()) == 2
     clean.orch("down", "--volumes", "--yes")
     assert not releases()
+
+
+def test_a_rollout_is_started_and_awaited_as_with_kubectl(
+    clean: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`rollout status` returns when the tasks are replaced, and fails only if orch had to roll the update back."""
+
+    def tasks() -> set[str]:
+        return {task.id for task in clean.running("daily_web")}
+
+    (tmp_path / "compose.yaml").write_text(STACK)
+    monkeypatch.chdir(tmp_path)
+    clean.orch("up")
+    for name in ("daily", "deployment/daily_web"):
+        before = tasks()
+        clean.orch("rollout", "restart", "--detach", name)
+        assert "finished" in clean.orch("rollout", "status", name).stdout
+        assert len(tasks() - before) == 1
+        assert "1" in clean.orch("rollout", "history", "-q", name).stdout.split()
+    assert "daily_web" in clean.orch("inspect", "svc/daily_web").stdout
+
+    clean.orch("up", env={"RELEASE": "2"})
+    clean.orch("rollback", "--detach", "daily_web")
+    for name in ("daily", "daily_web"):
+        clean.orch("rollout", "status", name)
+
+    failing = ("--entrypoint=/missing", "--update-failure-action=rollback")
+    clean.orch("service", "update", "--detach", *failing, "daily_web")
+    for name in ("daily_web", "daily", "daily_web"):
+        assert clean.orch("rollout", "status", name, ok=False).status == 3
+    clean.orch("down", "--stack", "daily")
 
 
 def test_create_and_update_name_each_other(playground: Playground) -> None:

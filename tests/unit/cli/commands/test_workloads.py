@@ -24,7 +24,7 @@ class Recording(FakeControl):
 
     async def Update(self, request: Any, _context: Any) -> Any:  # noqa: N802
         service = self.objects[OBJECT_KIND_SERVICE].get(request.id) or self.named(request.id)
-        verb = next(verb for verb in ("pause", "resume", "promote", "rollback") if getattr(request, verb))
+        verb = next(verb for verb in ("pause", "resume", "promote", "rollback", "restart") if getattr(request, verb))
         self.calls.append(f"{verb} {service.spec.annotations.name}")
         return control.UpdateResponse(object=wrap(OBJECT_KIND_SERVICE, service))
 
@@ -60,6 +60,7 @@ def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Recording:
         ("shop", "rollback stack shop"),
         ("stack.yml", "rollback stack shop"),
         ("-c stack.yml", "rollback stack shop"),
+        ("--stack shop", "rollback stack shop"),
         ("shop_web", "rollback shop_web"),
         ("deployment/solo", "rollback solo"),
     ],
@@ -75,6 +76,9 @@ def test_rollback_takes_a_stack_or_a_service(tmp_path: Path, fake: Recording, wo
     [
         (["nosuch"], "orch service ls"),
         ([""], "orch ls"),
+        (["deployment"], "only the name"),
+        (["--stack="], "orch ls"),
+        (["--stack=shop", "solo"], "--stack"),
         (["--to=1", "solo"], "--to"),
         (["-c", "stack.yml", "solo"], "--compose-file"),
     ],
@@ -106,14 +110,46 @@ def test_a_stack_stands_for_its_services_with_a_rollout(tmp_path: Path, fake: Re
     assert fake.calls == ["pause shop_web", "resume shop_web"]
 
 
-@pytest.mark.parametrize("words", ["down", "down shop", "down stack.yml", "down -c stack.yml", "stack down shop"])
+def test_restarting_a_stack_does_not_run_its_jobs(tmp_path: Path, fake: Recording) -> None:
+    """A restart must not repeat a migration."""
+    for service in fake.services():
+        if service.spec.annotations.name not in ("shop_web", "solo"):
+            service.spec.mode.replicated_job.SetInParent()
+    assert run(tmp_path, fake, "rollout", "restart", "--detach", "shop", "deployment/solo").status == 0
+    assert fake.calls == ["restart shop_web", "restart solo"]
+
+
+def test_exec_explains_options_after_the_name(tmp_path: Path, fake: Recording) -> None:
+    """An option in kubectl's position is not run as a program."""
+    result = run(tmp_path, fake, "exec", "shop_web", "-it", "--", "sh")
+    assert (result.status != 0, "orch exec -it" in result.err) == (True, True)
+
+
+def test_a_service_without_a_stack_has_no_releases(tmp_path: Path, fake: Recording) -> None:
+    """The error names the command that lists the service's updates."""
+    result = run(tmp_path, fake, "rollout", "history", "solo")
+    assert (result.status, "`orch explain solo`" in result.err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "down",
+        "down shop",
+        "down stack.yml",
+        "down -c stack.yml",
+        "stack down shop",
+        "down --stack shop",
+        "down -c other.yml --stack shop",
+    ],
+)
 def test_down_finds_its_stack(tmp_path: Path, fake: Recording, words: str) -> None:
     """The content of a secret is not needed for that."""
     text = STACK + "secrets: {key: {file: missing}}\n"
     assert "Removing service shop_web" in run(tmp_path, fake, *words.split(), "--detach", text=text).out
 
 
-@pytest.mark.parametrize("words", [["down", ""], ["stack", "rm"]])
+@pytest.mark.parametrize("words", [["down", ""], ["down", "--stack="], ["stack", "rm"]])
 def test_an_unset_variable_removes_nothing(tmp_path: Path, fake: Recording, words: list[str]) -> None:
     """Only `orch down` without any name uses the file in the current directory."""
     assert run(tmp_path, fake, *words).status == 1
@@ -127,7 +163,7 @@ def test_an_unset_variable_removes_nothing(tmp_path: Path, fake: Recording, word
         ("start shop", "orch stack start shop"),
         ("rm shop", "orch stack rm shop"),
         ("ps shop", "orch stack ps shop"),
-        ("restart shop", "orch service restart $(orch stack services -q shop)"),
+        ("restart shop", "orch rollout restart shop"),
         ("stop shop_web", "orch stack stop shop web"),
         ("restart shop_web", "orch service restart shop_web"),
         ("rm shop_web", "orch service rm shop_web"),
