@@ -81,9 +81,9 @@ def _role_and_team(users: Sequence[User], arguments: argparse.Namespace, *, is_n
     if user is None:
         advice = f"create the user with: orch user create {name}"
         raise CliError(f"cannot renew user {name}", "no user with this name has a valid certificate", advice)
-    if arguments.team:
-        return arguments.role or _DEFAULT_ROLE, arguments.team
     role = arguments.role or user.role
+    if arguments.team:
+        return role, arguments.team
     return role, stated_name(user.team) if role == user.role else ""
 
 

@@ -317,7 +317,7 @@ class CAService(WebUiSessionService, CAServicer):
             raise InvalidArgument(what, "it needs a role", "pass --role admin, deploy or read")
         if request.team and role is not CertificateRole.USER_DEPLOY:
             raise InvalidArgument(
-                what, "only a user with the role deploy belongs to a team", "leave out --team or --role"
+                what, "only a user with the role deploy belongs to a team", "leave out --team, or use --role deploy"
             )
         if not request.team and role is CertificateRole.USER_DEPLOY:
             raise InvalidArgument(

@@ -90,6 +90,9 @@ def test_create_and_update_name_each_other(playground: Playground) -> None:
         playground.orch("user", "renew", "vera", "-o", "-")
         users = playground.orch("user", "ls", "--format={{.Name}} {{.Role}} {{.Team}} {{.Certificates}}").stdout
         assert "vera deploy verbs 2" in users.splitlines()
+        playground.orch("user", "renew", "vera", "--role=read", "-o", "-")
+        assert "--role" in refusal("user renew vera --team=verbs -o -"), "a team alone must not promote a reader"
+        playground.orch("user", "rm", "vera")
 
     assert "orch dns-zone create verbs.example.com" in refusal("dns-zone update verbs.example.com")
     playground.orch("dns-zone", "create", "verbs.example.com", "--provider=cname", "--resolver=127.0.0.1")
