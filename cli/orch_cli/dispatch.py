@@ -58,11 +58,12 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
         return EXIT_ERROR
     if words[0] != "help":
         return _find_command(words, options)
-    topic = words[1] if len(words) > 1 else ""
-    if topic in _SHORTCUTS:
-        return _find_command([topic, "--help"], options)
-    print(group_help(topic) if topic in GROUPS else top_level_help())
-    return EXIT_OK
+    topic = list(takewhile(lambda word: not word.startswith("-"), words[1:]))
+    if not topic or topic[0] == "help":
+        print(top_level_help())
+        return EXIT_OK
+    # After a shortcut such as `run`, further words are arguments, and --help behind them would go to the container.
+    return _find_command([*(topic[:1] if topic[0] in _SHORTCUTS else topic[:2]), "--help"], options)
 
 
 def _find_command(words: list[str], options: argparse.Namespace) -> Invocation | int:

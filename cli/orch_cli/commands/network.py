@@ -186,7 +186,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
     # Accepted for compatibility with Docker, where it skips the confirmation prompt.
-    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("-f", "--force", "-y", "--yes", action="store_true", help=argparse.SUPPRESS)
     add_prune_filter_option(parser, PRUNE_FILTERS)
 
 

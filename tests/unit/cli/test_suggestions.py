@@ -241,3 +241,11 @@ def test_messages_quote_only_commands_that_exist() -> None:
                 if not exists(words) and (file, quoted) not in _OLD_RELEASE:
                     unknown.append(f"{file}: orch {quoted}")
     assert not unknown, "\n".join(unknown)
+
+
+@pytest.mark.parametrize(("topic", "named"), [("domain", "dns-zone"), ("rollbak", "rollback")])
+def test_help_on_an_unknown_command_names_the_right_one(topic: str, named: str) -> None:
+    """`orch help WORD` gives the same advice as `orch WORD`."""
+    with pytest.raises(UsageError) as raised:
+        dispatch(["help", topic])
+    assert named in raised.value.advice

@@ -104,7 +104,7 @@ async def _run_df(arguments: argparse.Namespace) -> int:
 def _configure_prune(parser: argparse.ArgumentParser, all_help: str) -> None:
     parser.add_argument("-a", "--all", action="store_true", help=all_help)
     # Accepted for compatibility with Docker, where it skips the confirmation prompt.
-    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("-f", "--force", "-y", "--yes", action="store_true", help=argparse.SUPPRESS)
     add_prune_filter_option(parser, PRUNE_FILTERS)
     add_node_filter(parser)
 
@@ -113,7 +113,7 @@ def _configure_prune_cache(parser: argparse.ArgumentParser) -> None:
     # These options exist for compatibility with Docker. --all and --force have no effect, and `_run_prune` refuses
     # --filter with an explanation.
     parser.add_argument("-a", "--all", action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument("-f", "--force", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("-f", "--force", "-y", "--yes", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--filter", action="append", default=[], help=argparse.SUPPRESS)
     add_node_filter(parser)
 
