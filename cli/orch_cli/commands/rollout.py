@@ -13,7 +13,7 @@ from orch_cli.commands.stack.releases import add_history_options, run_history
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
-from orch_cli.options.stack_files import add_lookup_options, stack_name
+from orch_cli.options.stack_files import add_lookup_options, stack_names
 from orch_cli.output.waiting import Waiter, add_timeout_options, add_wait_options
 from orch_cli.workloads import find_workload, name_of
 from orch_model.services.canary import awaits_promotion, promotion_refusal
@@ -266,9 +266,8 @@ def _configure_undo(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_undo(arguments: argparse.Namespace) -> int:
-    if arguments.reference == "":  # An unset variable in a script must not select the stack of the current directory.
-        raise UsageError("cannot roll back", "the name is empty", "`orch ls` lists the stacks")
-    arguments.stack = stack_name(arguments, arguments.reference or "")
+    words = [] if arguments.reference is None else [arguments.reference]
+    (arguments.stack,) = stack_names(arguments, words)
     if arguments.stack != arguments.reference:  # the name comes from --stack or a stack file
         return await run_rollback(arguments)
     async with connect(arguments) as cluster:

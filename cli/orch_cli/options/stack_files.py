@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import BinaryIO, TypeVar
 
 import orch
-from orch_cli.errors import CliError, UsageError, note
+from orch_cli.errors import CliError, UsageError, note, warn
 
 T = TypeVar("T")
 
@@ -52,12 +52,10 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_files(
-    arguments: argparse.Namespace, load: Callable[..., T], advice: str = "for example: `orch deploy FILE`"
-) -> T:
+def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
     """Loads the stack files that the command line names, and returns the result of `load`.
 
-    `load` is `orch.load_stack` or `orch.check_stack`. `advice` goes into the error if no file is found.
+    `load` is `orch.load_stack` or `orch.check_stack`.
 
     Raises:
         UsageError: no file was found, or the stack name is ambiguous.
@@ -79,7 +77,7 @@ def read_files(
             env_files=[*map(_source, arguments.env_file)],
         )
     except orch.NotFound as error:
-        raise UsageError(error.what, error.why, advice) from error
+        raise UsageError(error.what, error.why, "for example: `orch deploy FILE`") from error
     except orch.StackFileError as error:
         for problem in error.problems:
             note(str(problem))
@@ -87,43 +85,47 @@ def read_files(
 
 
 def add_lookup_options(parser: argparse.ArgumentParser) -> None:
-    """Adds ``--stack``, ``--compose-file`` and ``--env-file``, from which `stack_name` finds a stack's name."""
+    """Adds ``--stack``, ``--compose-file`` and ``--env-file``, from which `stack_names` finds a stack's name."""
     parser.add_argument("--stack", metavar="NAME", help="name of the stack; overrides the name in a stack file")
     repeatable = partial(parser.add_argument, action="append", default=[], metavar="FILE")
     repeatable("-c", "--compose-file", help="stack file to take the stack's name from, if no name is given")
     repeatable("--env-file", help="variables for interpolating the stack file (default: .env next to the file)")
 
 
-def stack_name(arguments: argparse.Namespace, word: str = "") -> str:
-    """Resolves an argument that is a stack's name, a stack file or empty to the name of a stack.
+def stack_names(arguments: argparse.Namespace, words: Sequence[str]) -> list[str]:
+    """Returns the names of the stacks that a command such as ``orch down`` is to act on.
 
-    For a file, the result is the name that ``orch up`` would deploy it under, and a note says where that name comes
-    from.
+    Names are returned as they are. Stack files, or the default file if there are no arguments, are merged as by ``orch
+    up``, so they always give one name. A note then says where that name comes from.
 
     Args:
         arguments: the parsed options of `add_lookup_options`.
-        word: a stack file, a name, which is returned as it is, or "" for the default file.
+        words: the command's arguments, which are either all names or all stack files.
 
     Raises:
-        UsageError: there is no default file, ``--stack`` is empty, or a name is given with a file or ``--stack``.
-        CliError: the file is not valid.
+        UsageError: an argument is empty, or a name is given together with a file or ``--stack``.
+        CliError: there is no default file, or a file is not valid.
     """
-    if word and not word.endswith((".yml", ".yaml")):
-        if arguments.compose_file or arguments.stack is not None:
-            flag = "--compose-file" if arguments.compose_file else "--stack"
-            raise UsageError("more than one stack was given", f"{word} and {flag}", "give only one of them")
-        return word
-    if arguments.stack == "":  # An unset variable in a script must not select the stack of the current directory.
-        raise UsageError("invalid --stack", "the name is empty", "`orch ls` lists the stacks")
-    if arguments.stack:
-        return str(arguments.stack)
-    files = argparse.Namespace(
-        compose_file=[*arguments.compose_file, word], env_file=arguments.env_file, stack="", words=[], profile=[]
-    )
-    advice = "give a name or a stack file; `orch ls` lists the stacks"
-    stack = read_files(files, partial(orch.load_stack, check_only=True), advice)
+    advice = "give the name of the stack; `orch ls` lists the stacks"
+    # An unset variable in a script must not select the stack of the current directory.
+    if "" in (*words, *arguments.compose_file, arguments.stack):
+        raise UsageError("cannot select a stack", "an argument is empty", advice)
+    names = [word for word in words if not word.endswith((".yml", ".yaml"))]
+    files = [*arguments.compose_file, *(word for word in words if word not in names)]
+    if names and (files or arguments.stack):
+        other = files[0] if files else "--stack"
+        raise UsageError("more than one stack was given", f"{names[0]} and {other}", "give only one of them")
+    if names or arguments.stack:
+        return names or [arguments.stack]
+    selection = argparse.Namespace(compose_file=files, env_file=arguments.env_file, stack="", words=[], profile=[])
+    try:
+        stack = read_files(selection, partial(orch.load_stack, check_only=True))
+    except CliError as error:
+        error.advice = advice
+        raise
+    warn(*stack.warnings)
     note(f"Using stack {stack.spec.name} (from {stack.name_source})")
-    return stack.spec.name
+    return [stack.spec.name]
 
 
 def _source(path: str) -> str | BinaryIO:

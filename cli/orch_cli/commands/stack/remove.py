@@ -10,7 +10,7 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error, note, print_error
 from orch_cli.handler import CommandHandler
-from orch_cli.options.stack_files import add_lookup_options, stack_name
+from orch_cli.options.stack_files import add_lookup_options, stack_names
 from orch_cli.output.listing import table_lines
 from orch_cli.output.plan import change_lines
 from orch_cli.output.waiting import Waiter, add_wait_options
@@ -26,7 +26,7 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 def _configure_down(parser: argparse.ArgumentParser) -> None:
-    text = "a name or a stack file (default: $COMPOSE_FILE, stack.yml or compose.yaml)"
+    text = "names of stacks, or the files of one stack (default: $COMPOSE_FILE, stack.yml or compose.yaml)"
     parser.add_argument("stacks", metavar="STACK|FILE", nargs="*", help=text)
     add_lookup_options(parser)
     _add_options(parser)
@@ -44,9 +44,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_down(arguments: argparse.Namespace) -> int:
-    if "" in arguments.stacks:  # An unset variable in a script must not select the stack of the current directory.
-        raise UsageError("nothing was removed", "the name of the stack is empty", "`orch ls` lists the stacks")
-    arguments.stacks = [stack_name(arguments, word) for word in arguments.stacks or [""]]
+    arguments.stacks = stack_names(arguments, arguments.stacks)
     return await _run_rm(arguments)
 
 

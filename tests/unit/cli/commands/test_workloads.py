@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ def test_rollback_takes_a_stack_or_a_service(tmp_path: Path, fake: Recording, wo
         (["--stack="], "orch ls"),
         (["--stack=shop", "solo"], "--stack"),
         (["--to=1", "solo"], "--to"),
-        (["-c", "stack.yml", "solo"], "--compose-file"),
+        (["-c", "stack.yml", "solo"], "more than one stack"),
     ],
 )
 def test_rollback_refuses_what_is_unclear(tmp_path: Path, fake: Recording, words: list[str], names: str) -> None:
@@ -149,10 +150,37 @@ def test_down_finds_its_stack(tmp_path: Path, fake: Recording, words: str) -> No
     assert "Removing service shop_web" in run(tmp_path, fake, *words.split(), "--detach", text=text).out
 
 
-@pytest.mark.parametrize("words", [["down", ""], ["down", "--stack="], ["stack", "rm"]])
+@pytest.mark.parametrize("words", ["stack.yml staging.yml", "-c stack.yml -c staging.yml"])
+def test_down_merges_files_as_up_does(tmp_path: Path, fake: Recording, words: str) -> None:
+    """Removing a staging stack must not also remove the stack that the base file names."""
+    (tmp_path / "staging.yml").write_text("name: staging\nservices: {web: {environment: {STAGE: '1'}}}\n")
+    result = run(tmp_path, fake, "down", *words.split(), "--detach")
+    assert re.findall(r"Using stack (\S+)", result.err) == ["staging"]
+    assert result.out.count("Removing service") == 1
+
+
+def test_down_warns_about_a_name_from_an_unset_variable(tmp_path: Path, fake: Recording) -> None:
+    """The stack is then named after its file or directory, which the user may not have meant."""
+    text = "name: ${UNSET_PROJECT}\nservices: {web: {image: nginx}}\n"
+    assert "UNSET_PROJECT" in run(tmp_path, fake, "down", "--detach", text=text).err
+
+
+def test_down_asks_for_a_name_if_the_file_is_invalid(tmp_path: Path, fake: Recording) -> None:
+    """Nobody has to repair a stack file in order to remove its stack."""
+    result = run(tmp_path, fake, "down", text=STACK + "nonsense: 1\n")
+    assert result.status == 1
+    assert "`orch ls`" in result.err
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["down", ""], ["down", "--stack="], ["down", "-c", ""], ["down", "shop", "stack.yml"], ["stack", "rm"]],
+)
 def test_an_unset_variable_removes_nothing(tmp_path: Path, fake: Recording, words: list[str]) -> None:
     """Only `orch down` without any name uses the file in the current directory."""
-    assert run(tmp_path, fake, *words).status == 1
+    result = run(tmp_path, fake, *words)
+    assert (result.status, result.out) == (1, "")
+    assert "Using stack" not in result.err
     assert len(fake.services()) == 3
 
 
