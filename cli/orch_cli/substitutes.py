@@ -115,6 +115,8 @@ NOUNS: Final = {
     "pod": "task",
     "pv": "volume",
     "pvc": "volume",
+    "rolebinding": "user",
+    "serviceaccount": "user",
     "statefulset": "service",
     "sts": "service",
     "svc": "service",

@@ -20,6 +20,7 @@ from support.paths import ROOT
 #: What users of Docker, Compose, Swarm and kubectl type, and what the error must name.
 GUESSES = {
     "get pods": "orch task ls",
+    "create rolebinding alice": "orch user create",
     "get deployment web -o yaml": "orch service inspect",
     "logs web -c app": "one container",
     "rollout status -w web": "leave it out",
