@@ -31,7 +31,7 @@ def step(transaction):
     node.MergeFromString(bytes.fromhex("807d01"))
     transaction.update(node)
 
-schema migration.STEPS += (step, step)
+schema_migration.STEPS += (step, step)
 main()
 """
 

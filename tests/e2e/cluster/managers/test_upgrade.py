@@ -232,7 +232,7 @@ def begin_releases(playground: Playground) -> None:
     assert "awaits promotion" in str(release(playground, "canary", 2))
     release(playground, "paused", 2, "--detach")
     wait_for(lambda: versions(playground, "paused") == [1, 2], "the first batch")
-    playground.orch("rollout", "pause", "paused_web")
+    playground.orch("service", "pause", "paused_web")  # the old release's command
     assert release(playground, "waiting", 2, ok=False).status
 
 
