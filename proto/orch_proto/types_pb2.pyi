@@ -7,7 +7,7 @@ Conventions for all .proto files:
 - Timestamps are Unix milliseconds (`*_unix_ms`), durations are milliseconds (`*_ms`), sizes are bytes (`*_bytes`),
   and CPU is in billionths of a core (`nano_cpus`).
 - `optional` marks a field for which unset differs from zero. Its default is in `orch_proto.defaults`.
-- Stored fields and enum values keep their names, numbers and types. See docs/reference/compatibility.md.
+- Stored fields and enum values keep their numbers and types. See docs/reference/compatibility.md.
 """
 
 from collections import abc as _abc
