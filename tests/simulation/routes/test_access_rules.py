@@ -457,7 +457,7 @@ async def test_an_update_rebinds_forward_auth_only_if_it_changes_it(world: World
     assert "?v=2" in said(await world.update(spec))
     assert in_force(world).forward_auth_owner == "/stack shop"
     spec.endpoint.routes[0].access_rules.forward_auth += "?v=2"
-    assert "stack auth now decides" in said(await world.update(spec))
+    assert "stack auth now controls access" in said(await world.update(spec))
 
 
 @simulated
