@@ -44,6 +44,7 @@ def test_a_stack_is_managed_from_its_directory(
     assert not releases()
 
 
+@pytest.mark.slow
 def test_a_rollout_is_started_and_awaited_as_with_kubectl(
     clean: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
