@@ -54,7 +54,12 @@ def follow(cluster: Playground, found: dict[str, Any], *, ok: bool = True) -> st
 
 
 def wait_until_well(cluster: Playground, *stack: str) -> None:
-    wait_for(lambda: cluster.orch("status", *stack, ok=False).status == 0, "all to be well", 60, pause_s=0.5)
+    """Waits until the status shows no problem. A failure says which problem remains."""
+    try:
+        wait_for(lambda: cluster.orch("status", *stack, ok=False).status == 0, "all to be well", 60, pause_s=0.5)
+    except AssertionError as error:
+        error.add_note(cluster.orch("status", *stack, ok=False).stdout)
+        raise
 
 
 def test_a_crash(healthy_cluster: Playground) -> None:
