@@ -1571,6 +1571,7 @@ class ExaminedNode(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
     MANAGER_ADDRESS_FIELD_NUMBER: _builtins.int
+    OPEN_PORTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     data_path_address: _builtins.str
@@ -1579,6 +1580,10 @@ class ExaminedNode(_message.Message):
     """Whether the node responds to the leader. If not, only its address is probed."""
     manager_address: _builtins.str
     """The node's manager address, such as "10.0.0.1:2377". Empty for a worker."""
+    @_builtins.property
+    def open_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In the step PROBE: the node's `open_ports` from the step OPEN, which the other nodes try to reach."""
+
     def __init__(
         self,
         *,
@@ -1587,10 +1592,11 @@ class ExaminedNode(_message.Message):
         data_path_address: _builtins.str = ...,
         answers: _builtins.bool = ...,
         manager_address: _builtins.str = ...,
+        open_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "data_path_address", b"data_path_address", "hostname", b"hostname", "manager_address", b"manager_address", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "data_path_address", b"data_path_address", "hostname", b"hostname", "manager_address", b"manager_address", "node_id", b"node_id", "open_ports", b"open_ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1604,11 +1610,19 @@ class NetworkExamineCall(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    WITH_ENCRYPTION_FIELD_NUMBER: _builtins.int
+    IS_BACKGROUND_FIELD_NUMBER: _builtins.int
     examination_id: _builtins.str
     """Identifies the diagnosis. A node takes part in only one at a time."""
     step: Global___ExaminationStep.ValueType
     data_path_port: _builtins.int
     """The cluster's VXLAN port, or 0 for the default."""
+    with_encryption: _builtins.bool
+    """Whether to test the encrypted overlay too, because the cluster has an encrypted network."""
+    is_background: _builtins.bool
+    """Whether this is the leader's periodic check. It sends packets only to the cluster's hosts, skips what `orch status`
+    does not report, and gives way to a check that a user starts.
+    """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExaminedNode]:
         """At most 1,024."""
@@ -1620,10 +1634,12 @@ class NetworkExamineCall(_message.Message):
         step: Global___ExaminationStep.ValueType = ...,
         nodes: _abc.Iterable[Global___ExaminedNode] | None = ...,
         data_path_port: _builtins.int = ...,
+        with_encryption: _builtins.bool = ...,
+        is_background: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "examination_id", b"examination_id", "nodes", b"nodes", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "examination_id", b"examination_id", "is_background", b"is_background", "nodes", b"nodes", "step", b"step", "with_encryption", b"with_encryption"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1640,13 +1656,18 @@ class NodeFinding(_message.Message):
     WHY_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
-    """What the finding is about: "firewall", "resolver", "names", "size", "overlay", "encryption" or "network"."""
+    """What the finding is about: "firewall", "resolver", "names", "size", "overlay", "encryption", "network", "proxy",
+    "egress" or "ports".
+    """
     what: _builtins.str
     why: _builtins.str
     advice: _builtins.str
     note: _builtins.bool
     """The finding is informational and causes no failure at present."""
+    command: _builtins.str
+    """The command that helps, if there is one. It must be run on the node."""
     def __init__(
         self,
         *,
@@ -1655,10 +1676,11 @@ class NodeFinding(_message.Message):
         why: _builtins.str = ...,
         advice: _builtins.str = ...,
         note: _builtins.bool = ...,
+        command: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "note", b"note", "subject", b"subject", "what", b"what", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "command", b"command", "note", b"note", "subject", b"subject", "what", b"what", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1678,6 +1700,8 @@ class PeerProbe(_message.Message):
     OVERLAY_STREAM_FIELD_NUMBER: _builtins.int
     CLOSED_PORTS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_OVERLAY_FAILS_FIELD_NUMBER: _builtins.int
+    BLOCKED_PORTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     answers_ping: _builtins.bool
     """Whether the data-path address responds to ICMP echo requests."""
@@ -1690,9 +1714,15 @@ class PeerProbe(_message.Message):
     """Whether a few kilobytes cross the overlay over TCP, which exercises the interface's offloads."""
     forwarded: _builtins.bool
     """Whether a task can reach the peer's host address, which requires forwarding and masquerading on this node."""
+    encrypted_overlay_fails: _builtins.bool
+    """Whether packets cross the plain overlay, but not the encrypted one. False if either node cannot encrypt."""
     @_builtins.property
     def closed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The peer's manager ports that do not accept connections."""
+
+    @_builtins.property
+    def blocked_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of the peer's `open_ports` that do not answer this node."""
 
     def __init__(
         self,
@@ -1705,10 +1735,12 @@ class PeerProbe(_message.Message):
         overlay_stream: _builtins.bool = ...,
         closed_ports: _abc.Iterable[_builtins.int] | None = ...,
         forwarded: _builtins.bool = ...,
+        encrypted_overlay_fails: _builtins.bool = ...,
+        blocked_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_ping", b"answers_ping", "closed_ports", b"closed_ports", "forwarded", b"forwarded", "node_id", b"node_id", "overlay_full", b"overlay_full", "overlay_small", b"overlay_small", "overlay_stream", b"overlay_stream", "path_mtu_bytes", b"path_mtu_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_ping", b"answers_ping", "blocked_ports", b"blocked_ports", "closed_ports", b"closed_ports", "encrypted_overlay_fails", b"encrypted_overlay_fails", "forwarded", b"forwarded", "node_id", b"node_id", "overlay_full", b"overlay_full", "overlay_small", b"overlay_small", "overlay_stream", b"overlay_stream", "path_mtu_bytes", b"path_mtu_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1724,16 +1756,29 @@ class NetworkExamineResult(_message.Message):
     MTU_BYTES_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
     PROBES_FIELD_NUMBER: _builtins.int
+    OPEN_PORTS_FIELD_NUMBER: _builtins.int
+    CAN_ENCRYPT_FIELD_NUMBER: _builtins.int
+    INPUT_CHAINS_FIELD_NUMBER: _builtins.int
     clock_unix_ms: _builtins.int
     """The node's clock when the call for the last step arrived."""
     interface: _builtins.str
     """The interface with the data-path address, its driver, and its MTU."""
     driver: _builtins.str
     mtu_bytes: _builtins.int
+    can_encrypt: _builtins.bool
+    """Whether the node has joined the temporary encrypted network."""
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFinding]: ...
     @_builtins.property
     def probes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProbe]: ...
+    @_builtins.property
+    def open_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The TCP ports of routes and services that answer at the node's data-path address, as far as the node can tell."""
+
+    @_builtins.property
+    def input_chains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The chains of the host's firewall that may drop incoming packets, such as "chain INPUT of table ip filter"."""
+
     def __init__(
         self,
         *,
@@ -1743,14 +1788,63 @@ class NetworkExamineResult(_message.Message):
         mtu_bytes: _builtins.int = ...,
         findings: _abc.Iterable[Global___NodeFinding] | None = ...,
         probes: _abc.Iterable[Global___PeerProbe] | None = ...,
+        open_ports: _abc.Iterable[_builtins.int] | None = ...,
+        can_encrypt: _builtins.bool = ...,
+        input_chains: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_unix_ms", b"clock_unix_ms", "driver", b"driver", "findings", b"findings", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "probes", b"probes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_encrypt", b"can_encrypt", "clock_unix_ms", b"clock_unix_ms", "driver", b"driver", "findings", b"findings", "input_chains", b"input_chains", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "open_ports", b"open_ports", "probes", b"probes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NetworkExamineResult: _TypeAlias = NetworkExamineResult  # noqa: Y015
+
+@_typing.final
+class PortsProbeCall(_message.Message):
+    """Asks a node whether its host's firewall lets clients reach the routes and published ports of some services. It takes
+    some milliseconds if it does, and about a second if packets are dropped.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Safe: the answer only concerns ports that are meant for the public."""
+
+    def __init__(
+        self,
+        *,
+        service_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_ids", b"service_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PortsProbeCall: _TypeAlias = PortsProbeCall  # noqa: Y015
+
+@_typing.final
+class PortsProbeResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFinding]: ...
+    def __init__(
+        self,
+        *,
+        findings: _abc.Iterable[Global___NodeFinding] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PortsProbeResult: _TypeAlias = PortsProbeResult  # noqa: Y015
 
 @_typing.final
 class TaskExamineCall(_message.Message):
@@ -1923,6 +2017,7 @@ class NodeCall(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
+    PORTS_PROBE_FIELD_NUMBER: _builtins.int
     TASK_EXAMINE_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
@@ -1962,6 +2057,8 @@ class NodeCall(_message.Message):
     @_builtins.property
     def ports_try(self) -> Global___PortsTryCall: ...
     @_builtins.property
+    def ports_probe(self) -> Global___PortsProbeCall: ...
+    @_builtins.property
     def task_examine(self) -> Global___TaskExamineCall: ...
     @_builtins.property
     def image_transfers(self) -> Global___ImageTransfersCall: ...
@@ -1988,16 +2085,17 @@ class NodeCall(_message.Message):
         disk_usage: Global___DiskUsageCall | None = ...,
         network_examine: Global___NetworkExamineCall | None = ...,
         ports_try: Global___PortsTryCall | None = ...,
+        ports_probe: Global___PortsProbeCall | None = ...,
         task_examine: Global___TaskExamineCall | None = ...,
         image_transfers: Global___ImageTransfersCall | None = ...,
         usage: Global___UsageCall | None = ...,
         routes_served: Global___RoutesServedCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_mark_stale", b"volume_mark_stale", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_probe", b"ports_probe", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_mark_stale", b"volume_mark_stale", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_mark_stale", b"volume_mark_stale", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_probe", b"ports_probe", "ports_try", b"ports_try", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_mark_stale", b"volume_mark_stale", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_mark_stale", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "volume_mark_stale", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "ports_probe", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -2022,6 +2120,7 @@ class NodeCallResult(_message.Message):
     DISK_USAGE_FIELD_NUMBER: _builtins.int
     NETWORK_EXAMINE_FIELD_NUMBER: _builtins.int
     PORTS_TRY_FIELD_NUMBER: _builtins.int
+    PORTS_PROBE_FIELD_NUMBER: _builtins.int
     TASK_EXAMINE_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
@@ -2060,6 +2159,8 @@ class NodeCallResult(_message.Message):
     @_builtins.property
     def ports_try(self) -> Global___PortsTryResult: ...
     @_builtins.property
+    def ports_probe(self) -> Global___PortsProbeResult: ...
+    @_builtins.property
     def task_examine(self) -> Global___TaskExamineResult: ...
     @_builtins.property
     def image_transfers(self) -> Global___ImageTransfersResult: ...
@@ -2083,16 +2184,17 @@ class NodeCallResult(_message.Message):
         disk_usage: Global___DiskUsageResult | None = ...,
         network_examine: Global___NetworkExamineResult | None = ...,
         ports_try: Global___PortsTryResult | None = ...,
+        ports_probe: Global___PortsProbeResult | None = ...,
         task_examine: Global___TaskExamineResult | None = ...,
         image_transfers: Global___ImageTransfersResult | None = ...,
         usage: Global___UsageResult | None = ...,
         routes_served: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_probe", b"ports_probe", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_probe", b"ports_probe", "ports_try", b"ports_try", "result", b"result", "routes_served", b"routes_served", "task_examine", b"task_examine", "task_stats", b"task_stats", "usage", b"usage", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "ports_probe", "task_examine", "image_transfers", "usage", "routes_served"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
