@@ -4,17 +4,23 @@
 # The packages come from the host's Debian mirror. On other distributions, set DEBIAN_MIRROR to the URL of one, and
 # install debian-archive-keyring.
 
-# unpack_packages PACKAGE...: unpacks them into ./root.
-unpack_packages() {
-  local mirror package
+# use_debian_13: fetches its package lists into this directory, and sets `apt` to the command that uses them.
+use_debian_13() {
+  local mirror
   # shellcheck disable=SC2016 # apt expands the field
   mirror=${DEBIAN_MIRROR:-$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)}
   [ -n "$mirror" ] || return 1
   mkdir -p lists/partial
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >sources.list
-  local apt=(apt-get -qq -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
+  apt=(apt-get -qq -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o "Dir::State::Lists=$PWD/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$PWD" -o Acquire::Languages=none)
-  "${apt[@]}" update && "${apt[@]}" download "$@" || return
+  "${apt[@]}" update
+}
+
+# unpack_packages PACKAGE...: unpacks them into ./root.
+unpack_packages() {
+  local package
+  use_debian_13 && "${apt[@]}" download "$@" || return
   for package in ./*.deb; do dpkg --extract "$package" root || return; done
 }
 
