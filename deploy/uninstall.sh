@@ -108,9 +108,22 @@ remove_table() {
   local family=$1 sysctl=$2 rules
   rules=$(nft list chain "$family" orch forward 2>/dev/null || true)
   nft delete table "$family" orch 2>/dev/null || true
-  if grep -Eqx '\s*drop( comment .*)?' <<<"$rules" && ! is_router "$family" "$sysctl"; then
+  if [[ $rules == *'forwards only for orch'* ]] && ! is_router "$family" "$sysctl"; then
     echo 0 >"/proc/sys/net/$sysctl"
   fi
+}
+
+# The rule that lets orch's traffic through the host's own firewall (docs/reference/networks.md, "The host's firewall").
+remove_accepting_rules() {
+  local family line chain=
+  for family in ip ip6 inet; do
+    while read -r line; do
+      case "$line" in
+        'chain '*) read -r _ chain _ <<<"$line" ;;
+        *'accept what orch has marked'*) nft delete rule "$family" filter "$chain" handle "${line##* }" || true ;;
+      esac
+    done < <(nft --handle list table "$family" filter 2>/dev/null)
+  done
 }
 
 remove_kernel_state() {
@@ -127,6 +140,7 @@ remove_kernel_state() {
   for link in /sys/class/net/*; do
     if [[ ${link##*/} == orn-* ]] || grep -qsx 'orch' "$link/ifalias"; then ip link delete "${link##*/}" 2>/dev/null || true; fi
   done
+  remove_accepting_rules
   remove_table ip ipv4/ip_forward
   remove_table ip6 ipv6/conf/all/forwarding
   { printf orch-default >/sys/kernel/security/apparmor/.remove; } 2>/dev/null || true

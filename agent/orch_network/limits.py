@@ -25,6 +25,8 @@ MAX_EXTRA_SUBNETS: Final = 1024
 MAX_ENDPOINTS: Final = 16_384
 #: The maximum number of other nodes.
 MAX_PEERS: Final = 8192
+#: The maximum number of addresses of all nodes. A node has an advertised address and a data-path address.
+MAX_NODE_ADDRESSES: Final = 2 * (MAX_PEERS + 1)
 #: The largest version number of a service. The agent starts counting at a random number of 62 bits.
 MAX_VERSION: Final = (1 << 63) - 1
 #: The maximum number of interfaces that a node reports to the manager. A hypervisor can have hundreds.
@@ -97,6 +99,8 @@ NODE_ALIAS_PREFIX6: Final = bytes.fromhex("fd6f726368020000" + 4 * "00")
 TABLE: Final = "orch"
 #: The node table's chain for the operator's own rules; never changed by orch.
 USER_CHAIN: Final = "user"
+#: The bit of the packet mark that orch's table sets on the packets that may pass the host's own firewall.
+FIREWALL_MARK: Final = 0x10000000
 #: The name prefix of the node's end of an uplink.
 UPLINK_PREFIX: Final = "orn-"
 #: The name prefix of the link to a playground on the same host.

@@ -44,6 +44,8 @@ OP_TARGETS_KEEP = "route_targets_keep"
 OP_SOURCES_RESERVE = "sources_reserve"
 OP_SOURCES_KEEP = "sources_keep"
 OP_FORWARDING_SET = "forwarding_set"
+OP_FIREWALL_SET = "firewall_set"
+OP_NODES_ADMIT = "nodes_admit"
 OP_HAPROXY = "haproxy"
 OP_FLOWS_SETTLE = "flows_settle"
 OP_KEY = "encryption_key"
@@ -61,7 +63,8 @@ T = TypeVar("T")
 class ForwardingMode(StrEnum):
     """The operator's choice of which packets the host may forward: only orch's own, or all."""
 
-    #: Behaves as `OWN` if it was orch that turned IP forwarding on, and otherwise as `ALL`.
+    #: If it was orch that turned IP forwarding on, behaves as `OWN`, but also forwards the connections whose addresses
+    #: another program translates, such as those of Docker's containers. Otherwise it behaves as `ALL`.
     AUTO = "auto"
     #: The host forwards only packets from and to orch's links.
     OWN = "own"

@@ -39,6 +39,7 @@ CDI_DIRS_VARIABLE = "ORCHD_CDI_DIRS"
 DENY_VARIABLE = "ORCHD_DENY"
 DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
 DOCKER_TLS_NAMES_VARIABLE = "ORCHD_DOCKER_TLS_NAMES"
+FIREWALL_VARIABLE = "ORCHD_FIREWALL"
 FORWARDING_VARIABLE = "ORCHD_FORWARDING"
 KEEP_LOGS_VARIABLE = "ORCHD_KEEP_LOGS"
 KEEP_LOGS_SIZE_VARIABLE = "ORCHD_KEEP_LOGS_SIZE"
@@ -76,6 +77,8 @@ class DaemonOptions:
     scope: ContainerScope | None = None
     docker_tls: Address | None = None
     docker_tls_names: tuple[str, ...] = ()
+    #: Whether orch may change the host's firewall. False with ``--firewall=off``.
+    firewall: bool = True
     forwarding: ForwardingMode = ForwardingMode.AUTO
     local_clients: tuple[str, ...] = ()
     web_ui: WebUiOptions = field(default_factory=WebUiOptions)
@@ -123,6 +126,12 @@ def _watermarks(text: str) -> Watermarks | None:
         return Watermarks.read(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def _is_firewall_enabled(text: str) -> bool:
+    if text not in ("auto", "off"):
+        raise argparse.ArgumentTypeError(f"{text!r} is not valid; use auto or off")
+    return text == "auto"
 
 
 def _forwarding_mode(text: str) -> ForwardingMode:
@@ -356,13 +365,21 @@ def option_parser() -> argparse.ArgumentParser:
         ),
     )
     parser.add_argument(
+        "--firewall",
+        type=_is_firewall_enabled,
+        default=os.environ.get(FIREWALL_VARIABLE) or "auto",
+        metavar="MODE",
+        help="'auto' (default) lets orch's internal and outgoing traffic through the host's firewall, such as Docker's "
+        f"or ufw's; 'off' leaves that firewall untouched; also set by {FIREWALL_VARIABLE}",
+    )
+    parser.add_argument(
         "--forwarding",
         type=_forwarding_mode,
         default=os.environ.get(FORWARDING_VARIABLE) or ForwardingMode.AUTO,
         metavar="MODE",
         help="which packets the host forwards: 'own' for only orch's, or 'all' if the host is also a router; "
-        "'auto' (default) means 'own' "
-        f"if orch has turned forwarding on; also set by {FORWARDING_VARIABLE}",
+        "if orch has turned forwarding on, 'auto' (default) allows orch's and those of programs that use NAT, such as "
+        f"Docker, and otherwise all; also set by {FORWARDING_VARIABLE}",
     )
     parser.add_argument(
         "--local-clients",

@@ -112,6 +112,14 @@ class NetworkSync:
         """
         await self._requests.send(protocol.OP_FORWARDING_SET, mode=mode.value)
 
+    async def set_firewall(self, *, is_enabled: bool) -> None:
+        """Tells the network process whether it may add its rule to the host's firewall.
+
+        Raises:
+            LinkLost: the network process does not respond.
+        """
+        await self._requests.send(protocol.OP_FIREWALL_SET, enabled=is_enabled)
+
     async def _send_full_state(self) -> None:
         self._all_dirty = self._requests.was_refused = False
         assigned = self._assigned_objects

@@ -1,7 +1,8 @@
 """Turns on the host's IP forwarding, and decides whether packets other than orch's own may be forwarded.
 
 The forwarding sysctl makes the host a router for all its neighbours. So if orch enables the sysctl, it records that
-fact, and by default allows only its own traffic. Both the record and the sysctl last until the host reboots.
+fact, and by default allows only its own traffic and that of programs which use NAT, such as Docker. Both the record and
+the sysctl last until the host reboots.
 """
 
 # pathlib is avoided to save memory.
@@ -50,7 +51,7 @@ class HostForwarding:
     def _unrecorded_claims(self) -> set[Family]:
         """Guesses for which address families orch has enabled forwarding, if the record is missing."""
         used = (family for family in SYSCTLS if limits.TABLE in self._nftables.for_family(family).tables())
-        return {family for family in used if not self.third_party_use(family)}
+        return {family for family in used if not self._is_used_by_others(family)}
 
     def _save(self) -> None:
         self._store.save(_KIND, _KEY, _Record(self._mode, IPv4=IPV4 in self._claimed, IPv6=IPV6 in self._claimed))
@@ -72,29 +73,30 @@ class HostForwarding:
         # A kernel without IPv6 lacks the sysctl.
         return self._mode is ForwardingMode.OWN and bool(netns.read_sysctl(SYSCTLS[family]))
 
+    @property
+    def allows_translated(self) -> bool:
+        """Whether restricted forwarding also allows the connections whose addresses another program translates."""
+        return self._mode is ForwardingMode.AUTO
+
     def release(self) -> None:
         """Turns IP forwarding off again for the address families in which orch turned it on.
 
         Forwarding stays on if it is not restricted to orch, or if other software on the host seems to rely on it.
         """
         for family in self._claimed:
-            if self.is_restricted(family) and not self.third_party_use(family):
+            if self.is_restricted(family) and not self._is_used_by_others(family):
                 netns.write_sysctl(SYSCTLS[family], "0")
 
-    def third_party_use(self, family: Family) -> str:
-        """Looks for evidence that other software, such as Docker or a VPN, relies on the host's IP forwarding.
-
-        Returns a description of the evidence, such as a NAT table or a sysctl file, or "" if there is none.
-        """
+    def _is_used_by_others(self, family: Family) -> bool:
+        """Returns whether a NAT table or a sysctl file suggests that other software relies on IP forwarding."""
         for listed in self._nftables.for_family(family).all_chains():
             translates_sources = listed.chain.kind == "nat" and listed.chain.hook == Hook.POSTROUTING
             # The prefix also covers the tables of playgrounds.
             if translates_sources and not listed.table.startswith(limits.TABLE):
-                return f"table {listed.table} translates addresses"
+                return True
         if "nat" in legacy_tables(family):
-            return "legacy iptables has a nat table"
-        path = enabling_file(family) if _has_boot_settings() else ""
-        return f"{path} turns on forwarding" if path else ""
+            return True
+        return _has_boot_settings() and bool(enabling_file(family))
 
 
 class _Record(Struct, frozen=True):

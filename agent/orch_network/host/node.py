@@ -12,9 +12,11 @@ from orch_network.datapath.conntrack_timeouts import raise_timeouts
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules.sets import NODE_ROUTE_USERS
 from orch_network.datapath.uplink import Uplink
-from orch_network.host import firewall_warnings, uplinks
-from orch_network.host.forwarding import SYSCTLS, HostForwarding, legacy_tables, turn_on
-from orch_network.host.node_table import NodeTable
+from orch_network.host import uplinks
+from orch_network.host.firewall import has_legacy_filter
+from orch_network.host.firewall_access import ClusterPorts, FirewallAccess
+from orch_network.host.forwarding import SYSCTLS, HostForwarding, turn_on
+from orch_network.host.node_table import NodeTable, lost_user_rules
 from orch_network.host.overlay_filter import Elements, OverlayFilter
 from orch_network.host.port_reservations import PortReservations
 from orch_network.kernel import conntrack, netns, vxlan
@@ -38,12 +40,15 @@ class HostNetwork:
         self._nftables = Nftables()
         self._route_users: dict[bytes, bytes] = {}
         self._forwarding = HostForwarding(store, self._nftables)
+        self._firewall = FirewallAccess(store, self._nftables)
+        self._other_commits_at_start = self._nftables.count_other_commits()
+        self._legacy_filters: list[bool] = []
         self.overlay_filter = OverlayFilter(self._change_overlay_filter)
         #: True until the first repair. During that time the desired state is still being loaded, so changes to the
         #: VXLAN filter are not applied to the kernel.
         self._is_loading = True
         self._tables = {IPV4: self._new_table(IPV4)}
-        if self._forwarding.is_restricted(IPV6):
+        if self._forwarding.is_restricted(IPV6) or self._firewall.node_addresses(IPV6):
             self._add_ipv6()
         self.reservations = PortReservations()
 
@@ -94,7 +99,7 @@ class HostNetwork:
 
     def _new_table(self, family: Family) -> NodeTable:
         sets = {NODE_ROUTE_USERS: self._route_users, **self.overlay_filter.elements[family]}
-        return NodeTable(self._nftables.for_family(family), sets, self._forwarding)
+        return NodeTable(self._nftables.for_family(family), sets, self._forwarding, self._firewall)
 
     def _change_overlay_filter(self, family: Family, removed: Elements, added: Elements) -> None:
         is_new = family not in self._tables
@@ -260,10 +265,15 @@ class HostNetwork:
         The comparison is skipped if nothing else has changed the ruleset since the last repair.
         """
         self._is_loading = False
-        if self._nftables.is_in_sync():
+        # Legacy iptables decides too whether published ports are open, but the kernel does not count its changes.
+        legacy_filters = [has_legacy_filter(family) for family in self._tables]
+        if legacy_filters == self._legacy_filters and self._nftables.is_in_sync():
             return []
+        self._legacy_filters = legacy_filters
         with self._nftables.full_repair():
-            return [repair for table in self._tables.values() for repair in table.repair()]
+            repairs = [repair for table in self._tables.values() for repair in table.repair()]
+            self._firewall.update_rules()
+        return repairs
 
     def refresh_host_ports(self) -> list[tuple[str, str]]:
         """Refreshes the firewall's list of the ports of host servers, which tasks may not use as source ports.
@@ -275,12 +285,13 @@ class HostNetwork:
         return []
 
     def remove_table(self) -> None:
-        """Removes the host's ``orch`` nftables tables, including the chains with the operator's rules.
+        """Removes the host's ``orch`` nftables tables with the operator's chains, and orch's rules in its firewall.
 
         IP forwarding is turned off first if orch enabled it and nothing else needs it, because these tables restrict
         it.
         """
         self._forwarding.release()
+        self._firewall.remove_rules()
         for family in (IPV4, IPV6):
             tables.remove(self._nftables.for_family(family))
 
@@ -289,20 +300,22 @@ class HostNetwork:
         self.repair_uplinks(())
 
     # ---- other firewalls -------------------------------------------------------------------------------------------
-    def firewall_warnings(self) -> list[tuple[str, str]]:
-        """Returns warnings about the host's firewall, as (summary, detail) pairs.
+    def set_firewall(self, *, is_enabled: bool) -> None:
+        """Sets whether orch lets its traffic through the host's firewall, and adds or removes its rules there."""
+        self._firewall.set_enabled(is_enabled=is_enabled)
+        self.repair_table()
 
-        They report other firewalls that may drop forwarded packets, deleted rules of the operator's chain ``user``, and
-        restricted forwarding that may break other software.
-        """
-        chains = [chain for family in self._tables for chain in self._nftables.for_family(family).all_chains()]
-        warnings = firewall_warnings.drop_policies(chains)
-        for family, table in self._tables.items():
-            if table.has_lost_user_rules:
-                warnings.append(firewall_warnings.lost_user_rules(family))
-        for family in filter(self._forwarding.is_restricted, self._tables):
-            if sign := self._forwarding.third_party_use(family):
-                warnings.append(firewall_warnings.restricted_forwarding(family, sign))
-        if "filter" in legacy_tables(IPV4):
-            warnings.append(firewall_warnings.legacy_filter())
-        return warnings
+    def set_cluster_ports(self, cluster: ClusterPorts) -> None:
+        """Replaces the nodes and ports whose traffic may pass the host's firewall."""
+        self._firewall.set_cluster_ports(cluster)
+        if self._firewall.node_addresses(IPV6):
+            self._add_ipv6()
+        self.repair_table()
+
+    def count_firewall_changes(self) -> int:
+        """Returns how often other programs have changed the host's nftables ruleset since this process started."""
+        return self._nftables.count_other_commits() - self._other_commits_at_start
+
+    def firewall_warnings(self) -> list[tuple[str, str]]:
+        """Returns a (summary, detail) pair for each chain ``user`` whose rules a firewall reload has deleted."""
+        return [lost_user_rules(family) for family, table in self._tables.items() if table.has_lost_user_rules]

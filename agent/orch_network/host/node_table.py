@@ -33,12 +33,12 @@ from orch_network.datapath.rules.sets import (
 from orch_network.datapath.rules.source_ports import spare_ports
 from orch_network.datapath.tables import change_elements, repair_elements, repair_ruleset
 from orch_network.datapath.uplink import is_uplink_address
-from orch_network.host.firewall_warnings import lost_user_rules
+from orch_network.host.firewall_access import FirewallAccess
 from orch_network.host.forwarding import HostForwarding
 from orch_network.host.overlay_filter import Elements
 from orch_network.host.port_reservations import server_ports
 from orch_network.kernel import conntrack
-from orch_network.kernel.nftables import Nftables
+from orch_network.kernel.nftables import FAMILY_NAMES, Nftables
 from orch_network.protocol import PublishedPort
 
 _LOOPBACK = Subnet(b"\x7f\0\0\0", 8)
@@ -50,11 +50,14 @@ class NodeTable:
     ``sets`` is a live view of the desired elements of the sets that other objects maintain, such as the set of peers.
     """
 
-    def __init__(self, nftables: Nftables, sets: Elements, forwarding: HostForwarding) -> None:
+    def __init__(
+        self, nftables: Nftables, sets: Elements, forwarding: HostForwarding, firewall: FirewallAccess
+    ) -> None:
         self._nftables = nftables
         self._sets = sets
         self._family = nftables.family
         self._forwarding = forwarding
+        self._firewall = firewall
         self._elements: dict[str, dict[bytes, bytes]] = _empty_maps()
         #: Reference counts for the two derived sets: by set name and element, how many entries of the maps of published
         #: ports need that element.
@@ -182,8 +185,12 @@ class NodeTable:
         repairs = self._check_user_rules()
         self._port_uses = _count_ports(self._elements)
         self._spare_ports = self._choose_spare_ports()
-        is_restricted = self._forwarding.is_restricted(self._family)
-        ruleset = node_ruleset(self._family, only_own_links=is_restricted, spare=self._spare_ports)
+        ruleset = node_ruleset(
+            self._family,
+            only_own_links=self._forwarding.is_restricted(self._family),
+            also_translated=self._forwarding.allows_translated,
+            spare=self._spare_ports,
+        )
         repairs += [("node-table", text) for text in repair_ruleset(self._nftables, ruleset)]
         ports = {set_name: dict.fromkeys(uses, b"") for set_name, uses in self._port_uses.items()}
         desired = {**self._elements, **ports, **self._sets}
@@ -194,6 +201,7 @@ class NodeTable:
             self._must_check_all_ports = True
             self._host_ports.clear()
         self.refresh_host_ports()
+        self._firewall.update_marks(self._family)
         return repairs
 
     def refresh_host_ports(self) -> None:
@@ -314,6 +322,14 @@ class NodeTable:
         port = flow.protocol.ljust(4, b"\0") + flow.destination_port.ljust(4, b"\0")
         is_published = self._router_at(flow.destination, port) is not None
         return is_published or is_uplink_address(flow.source)
+
+
+def lost_user_rules(family: Family) -> tuple[str, str]:
+    """Returns the warning that a firewall reload has deleted the rules of the chain ``user``, as (summary, detail)."""
+    return (
+        f"your rules in chain {limits.USER_CHAIN} of table {FAMILY_NAMES[family.number]} {limits.TABLE} were deleted",
+        "they no longer filter traffic; put them into the file that the firewall loads, such as /etc/nftables.conf",
+    )
 
 
 def _count_ports(maps: Mapping[str, Mapping[bytes, bytes]]) -> dict[str, Counter[bytes]]:

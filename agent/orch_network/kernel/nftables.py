@@ -21,7 +21,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from orch_kernel import KernelError
-from orch_network.addresses import IPV4, Family
+from orch_network.addresses import IPV4, IPV6, Family
 from orch_network.kernel.netlink import (
     NETLINK_NETFILTER,
     NLM_F_APPEND,
@@ -38,7 +38,10 @@ from orch_network.kernel.netlink import (
 
 _SUBSYSTEM = 10
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
+_BATCH_GENERATION = 1
 _NFPROTO_UNSPEC, NFPROTO_INET = 0, 1
+#: nft's name for each family of tables, by NFPROTO_* number.
+FAMILY_NAMES = {NFPROTO_INET: "inet", IPV4.number: "ip", IPV6.number: "ip6"}
 _NEWTABLE, _GETTABLE, _DELTABLE = 0xA00, 0xA01, 0xA02  # the high byte is the subsystem
 _NEWCHAIN, _GETCHAIN, _DELCHAIN = 0xA03, 0xA04, 0xA05
 _NEWRULE, _GETRULE, _DELRULE = 0xA06, 0xA07, 0xA08
@@ -50,7 +53,7 @@ _GETGEN = 0xA10
 _TABLE = 1
 _CHAIN_NAME, _CHAIN_HOOK, _CHAIN_POLICY, _CHAIN_TYPE = 3, 4, 5, 7
 _HOOK_NUMBER, _HOOK_PRIORITY = 1, 2
-_RULE_CHAIN, _RULE_EXPRESSIONS, _RULE_USERDATA = 2, 4, 7
+_RULE_CHAIN, _RULE_HANDLE, _RULE_EXPRESSIONS, _RULE_USERDATA = 2, 3, 4, 7
 _SET_NAME, _SET_FLAGS, _SET_ID, _SET_TIMEOUT, _SET_USERDATA = 2, 3, 10, 11, 13
 _SET_KEY_TYPE = 4
 _SET_TYPES_AND_LENGTHS = (_SET_KEY_TYPE, 5, 6, 7)
@@ -134,15 +137,21 @@ def _body(family: int, *attributes: bytes) -> bytes:
     return struct.pack(">BBH", family, 0, 0) + b"".join(attributes)
 
 
+def _chain_selector(listed: ListedChain) -> bytes:
+    return text(_TABLE, listed.table) + text(_RULE_CHAIN, listed.chain.name)
+
+
 class NftBatch:
     """A batch of nftables changes that the kernel applies atomically.
 
-    The methods only queue changes. `Nftables.commit` sends them.
+    The methods only queue changes. `Nftables.commit` sends them. ``family`` is the NFPROTO_* number of the tables. If
+    ``generation`` is not 0, the commit fails with ERESTART unless the ruleset still has that generation number.
     """
 
-    def __init__(self, description: str, family: Family = IPV4) -> None:
+    def __init__(self, description: str, family: int = IPV4.number, generation: int = 0) -> None:
         self.description = description
-        self._family = family.number
+        self._family = family
+        self.generation = generation
         self.requests: list[Request] = []
 
     def _add(self, kind: int, flags: int, *attributes: bytes) -> None:
@@ -171,6 +180,16 @@ class NftBatch:
     def add_rule(self, definition: bytes) -> None:
         """Queues a rule to be appended to the chain that its encoded definition names."""
         self._add(_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, definition)
+
+    def insert_rule(self, listed: ListedChain, expressions: bytes, comment: str) -> None:
+        """Queues a rule to be inserted at the top of a chain, from its encoded expressions."""
+        encoded = comment.encode() + b"\0"
+        userdata = attribute(_RULE_USERDATA, bytes((_USERDATA_COMMENT, len(encoded))) + encoded)
+        self._add(_NEWRULE, NLM_F_CREATE, _chain_selector(listed), nested(_RULE_EXPRESSIONS, expressions), userdata)
+
+    def delete_rule(self, listed: ListedChain, handle: bytes) -> None:
+        """Queues the deletion of one rule of a chain, by a handle from `Nftables.find_rules`."""
+        self._add(_DELRULE, 0, _chain_selector(listed), attribute(_RULE_HANDLE, handle))
 
     def add_set(self, definition: bytes) -> None:
         """Queues the creation of a set or map from its encoded definition. It is not an error if the set exists."""
@@ -292,9 +311,13 @@ class Nftables:
         (body,) = self.netlink.query(Request("read the nftables generation", _GETGEN, 0, _body(_NFPROTO_UNSPEC)))
         return int.from_bytes(parse_attributes(body, _MESSAGE_HEADER)[_GENERATION_ID], "big")
 
+    def count_other_commits(self) -> int:
+        """Returns a number that grows by one with every transaction that this object did not commit."""
+        return self.read_generation() - self._generation.commits
+
     def batch(self, description: str) -> NftBatch:
         """Returns an empty batch of nftables changes for this family. ``description`` appears in error messages."""
-        return NftBatch(description, self.family)
+        return NftBatch(description, self.family.number)
 
     def close(self) -> None:
         """Closes the socket."""
@@ -324,8 +347,9 @@ class Nftables:
         netlink = self.netlink
         description = batch.description
         subsystem = struct.pack(">BBH", 0, 0, _SUBSYSTEM)
+        generation = attribute(_BATCH_GENERATION, batch.generation.to_bytes(4, "big"))
         netlink.drain()
-        _, begin = netlink.frame(Request(description, _BATCH_BEGIN, 0, subsystem), acknowledge=False)
+        _, begin = netlink.frame(Request(description, _BATCH_BEGIN, 0, subsystem + generation), acknowledge=False)
         others = [netlink.frame(request, acknowledge=False)[1] for request in batch.requests[:-1]]
         last_sequence, last = netlink.frame(batch.requests[-1])
         _, end = netlink.frame(Request(description, _BATCH_END, 0, subsystem), acknowledge=False)
@@ -366,6 +390,16 @@ class Nftables:
         for body in self.netlink.dump(Request(f"list rules of chain {chain}", _GETRULE, 0, query)):
             expressions = parse_attributes(body, _MESSAGE_HEADER).get(_RULE_EXPRESSIONS, b"")
             yield [_read_expression(each) for _, each in iterate_attributes(expressions)]
+
+    def find_rules(self, listed: ListedChain, comment: str) -> list[bytes]:
+        """Returns the handles of the rules with this comment in a chain, which may belong to another firewall.
+
+        The whole rule is searched, because iptables stores a comment in a match rather than in the rule's user data.
+        """
+        query = _body(listed.family, _chain_selector(listed))
+        bodies = self.netlink.dump(Request(f"list rules of chain {listed.chain.name}", _GETRULE, 0, query))
+        encoded = comment.encode() + b"\0"
+        return [parse_attributes(body, _MESSAGE_HEADER)[_RULE_HANDLE] for body in bodies if encoded in body]
 
     def rule_comments(self, table: str) -> dict[str, list[str]]:
         """Returns the comments of a table's rules, as a list in rule order for each chain name.

@@ -12,6 +12,7 @@ from orch_network import limits, protocol, validation
 from orch_network.addresses import parse_address
 from orch_network.datapath.fence import lift_fence, set_fence
 from orch_network.fields import Id, PortNumber, Text, UserId, Value, Version
+from orch_network.host.firewall_access import ClusterPorts
 from orch_network.host.port_reservations import lacks_address
 from orch_network.protocol import (
     PORTS_USED_BY,
@@ -35,6 +36,7 @@ from orch_network.version import installed_version
 _RUNNING_VERSION: Final = installed_version()
 
 _TaskIds = Annotated[tuple[Id, ...], Meta(max_length=limits.MAX_ENDPOINTS)]
+_PortNumbers = Annotated[tuple[PortNumber, ...], Meta(max_length=limits.MAX_PORTS)]
 _Targets = Annotated[tuple[RouteTarget, ...], Meta(max_length=limits.MAX_ROUTE_TARGETS)]
 
 
@@ -269,6 +271,24 @@ class _ForwardingSet(Operation, frozen=True):
         controller.node.set_forwarding(self.mode)
 
 
+class _FirewallSet(Operation, frozen=True):
+    enabled: bool
+
+    def perform(self, controller: NetworkController) -> None:
+        controller.node.set_firewall(is_enabled=self.enabled)
+
+
+class _NodesAdmit(Operation, frozen=True):
+    addresses: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_NODE_ADDRESSES)]
+    tcp_ports: _PortNumbers
+    udp_ports: _PortNumbers
+    admit: bool
+
+    def perform(self, controller: NetworkController) -> None:
+        validation.check_addresses(self.addresses, "nodes_admit: addresses")
+        controller.node.set_cluster_ports(ClusterPorts(self.addresses, self.tcp_ports, self.udp_ports, self.admit))
+
+
 class _Haproxy(Operation, frozen=True):
     """The operation that starts or stops HAProxy through the container shim (keeper).
 
@@ -312,8 +332,8 @@ class _Stats(Operation, frozen=True):
 
 
 class _Ping(Operation, frozen=True):
-    def perform(self, _controller: NetworkController) -> None:
-        pass
+    def perform(self, controller: NetworkController) -> Result:
+        return Result({"firewall_changes": controller.node.count_firewall_changes()})
 
 
 class _Version(Operation, frozen=True):
@@ -355,6 +375,8 @@ OPERATIONS: Final[Mapping[str, type[Operation]]] = {
     protocol.OP_PORTS_TRY: _PortsTry,
     protocol.OP_PEERS_SET: _PeersSet,
     protocol.OP_FORWARDING_SET: _ForwardingSet,
+    protocol.OP_FIREWALL_SET: _FirewallSet,
+    protocol.OP_NODES_ADMIT: _NodesAdmit,
     protocol.OP_HAPROXY: _Haproxy,
     protocol.OP_KEY: _Key,
     protocol.OP_SOURCES_RESERVE: _SourcesReserve,

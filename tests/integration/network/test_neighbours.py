@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import re
 import socket
 from collections.abc import Iterator
@@ -200,17 +199,42 @@ def test_a_router_stays_one(lab: Lab, private: str) -> None:
     assert_reaches(lab.client_path, private)
 
 
-def test_another_program_that_forwards_is_reported_and_can_be_allowed(lab: Lab, private: str) -> None:
+def test_containers_of_another_program_pass_but_neighbours_do_not(lab: Lab, private: str) -> None:
+    """Docker, installed later, translates its containers' connections and its published ports. `own` refuses both."""
+    with start(lab) as net:
+        for family, container, subnet in (("ip", PRIVATE[0], "/24"), ("ip6", PRIVATE[1], "/64")):
+            masquerade = f"type nat hook postrouting priority 100; {family} saddr {container}{subnet} masquerade"
+            publish = f"type nat hook prerouting priority -100; tcp dport 81 dnat to {container}"
+            tool(
+                lab.node_path,
+                "nft",
+                f"table {family} nat {{ chain out {{ {masquerade}; }}; chain in {{ {publish}; }}; }}",
+            )
+        lab.serve(lab.client_path, "outside", 80)
+        lab.serve(private, "container", 81)
+        for node, client in ((lab.NODE_ADDRESS, lab.CLIENT_ADDRESS), ("2001:db8::1", "2001:db8::2")):
+            assert call_echo(private, client, 80) == {"name": "outside", "client": node}
+            assert call_echo(lab.client_path, node, 81) == {"name": "container", "client": client}
+        assert_closed(lab, private)
+        assert not arrives(lab.client_path, (PRIVATE[0], 8), private, source="198.51.100.3")
+        assert net.status()["notes"]["firewall"] == []
+        net.forwarding_set("own")
+        assert not arrives(private, (lab.CLIENT_ADDRESS, 8), lab.client_path)
+        net.forwarding_set("auto")
+        net.shutdown(remove=True)
+    assert lab.netd is not None
+    assert lab.netd.wait() == 0
+    assert call_echo(private, lab.CLIENT_ADDRESS, 80)["name"] == "outside"
+
+
+def test_routing_without_nat_can_be_allowed(lab: Lab, private: str) -> None:
     """Both remedies work: a rule in the chain `user`, and the switch, which outlasts a restart."""
     with start(lab) as net:
-        tool(lab.node_path, "nft", OTHER_NAT)
-        assert "ORCHD_FORWARDING=all" in json.dumps(net.status()["notes"])
         for family in ("ip", "ip6"):
             tool(lab.node_path, "nft", f"add rule {family} orch user iifname out0 accept")
         assert_reaches(lab.client_path, private)
         tool(lab.node_path, "nft", "flush chain ip orch user; flush chain ip6 orch user")
         net.forwarding_set("all")
-        assert "ORCHD_FORWARDING" not in json.dumps(net.status()["notes"])
         assert_reaches(lab.client_path, private)
     lab.kill()
     with start(lab):

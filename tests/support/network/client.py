@@ -28,6 +28,10 @@ class NetworkClient(client.NetworkClient):
         """Sets whose packets the host forwards."""
         self.call(protocol.OP_FORWARDING_SET, mode=mode)
 
+    def firewall_set(self, *, enabled: bool) -> None:
+        """Sets whether orch lets its traffic through the host's firewall."""
+        self.call(protocol.OP_FIREWALL_SET, enabled=enabled)
+
     def services_set(self, network_id: str, services: Sequence[Service]) -> None:
         """Replaces all services of a network."""
         self.call(protocol.OP_SERVICES_KEEP, network_id=network_id, ids=[service.id for service in services])

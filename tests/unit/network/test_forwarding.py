@@ -23,6 +23,16 @@ def test_the_switch_is_a_flag_or_a_variable(monkeypatch: pytest.MonkeyPatch) -> 
         read_options([])
 
 
+def test_the_firewall_can_be_left_untouched(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The flag wins over the variable, and a misspelt mode is refused."""
+    assert read_options([]).firewall
+    monkeypatch.setenv("ORCHD_FIREWALL", "off")
+    assert not read_options([]).firewall
+    assert read_options(["--firewall=auto"]).firewall
+    with pytest.raises(SystemExit):
+        read_options(["--firewall=no"])
+
+
 def test_sysctl_files_count_for_their_family(tmp_path: Path) -> None:
     """Comments, other values and files that are not loaded do not count."""
     paths, file = [str(tmp_path / "missing"), str(tmp_path)], tmp_path / "vpn.conf"

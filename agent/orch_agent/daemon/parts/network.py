@@ -46,6 +46,7 @@ class NodeNetwork:
     ) -> None:
         self.link = link
         self._forwarding = options.forwarding
+        self._changes_firewall = options.firewall
         # A rootless node is behind NAT, which cannot carry overlay traffic.
         self.data_path_address = "" if options.is_rootless else membership.data_path_address
         if options.is_rootless:
@@ -90,6 +91,7 @@ class NodeNetwork:
             LinkLost: the connection was lost again.
         """
         await self.sync.set_forwarding(self._forwarding)
+        await self.sync.set_firewall(is_enabled=self._changes_firewall)
         await self.sync.connected()
 
     async def _data_path_key(self) -> bytes:

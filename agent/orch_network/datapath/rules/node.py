@@ -36,19 +36,30 @@ from orch_network.kernel.nftables import Chain, Hook
 
 _LOOPBACK = {IPV4: "127.0.0.0/8", IPV6: "::1"}
 _TO_OVERLAY_PORT = "meta l4proto . th dport @overlay_ports"
+#: deploy/uninstall.sh looks for this comment in the forward chain, to tell whether forwarding is restricted.
+_FORWARDS_ONLY_FOR_ORCH = "this host forwards only for orch: see orchd --forwarding"
+#: The packet priority that labels a forwarded packet which is dropped unless its source is translated.
+_NEEDS_SNAT_PRIORITY = "6863:6e61"
 
 
-def node_ruleset(family: Family, *, only_own_links: bool, spare: range = SPARE_PORTS) -> Ruleset:
+def node_ruleset(
+    family: Family, *, only_own_links: bool, also_translated: bool = False, spare: range = SPARE_PORTS
+) -> Ruleset:
     """Returns the chains, rules and sets of the host's nftables table for one address family.
 
     Args:
         family: The address family.
         only_own_links: Whether to drop the packets that the host would forward between links that are not orch's.
+        also_translated: Whether ``only_own_links`` spares the connections whose addresses another program translates.
         spare: The source ports that tasks get in place of ports from which they may not send.
     """
     forward = _forward(family)
-    if only_own_links:
-        forward += _only_own_links()
+    masqueraded = drop_forbidden_source_ports(family)
+    if only_own_links and also_translated:
+        forward += _own_links() + _label_untranslated()
+        masqueraded += _drop_untranslated()
+    elif only_own_links:
+        forward += [*_own_links(), Rule(_FORWARDS_ONLY_FOR_ORCH, "drop")]
     postrouting = replace_source_ports(family, spare) + _masquerade(family)
     chains = {
         Chain(limits.USER_CHAIN): None,
@@ -59,7 +70,7 @@ def node_ruleset(family: Family, *, only_own_links: bool, spare: range = SPARE_P
         Chain("input", "filter", Hook.INPUT, FILTER): _input(family),
         Chain("forward", "filter", Hook.FORWARD, FILTER): forward,
         Chain("postrouting", "nat", Hook.POSTROUTING, SRCNAT): postrouting,
-        Chain("masqueraded", "filter", Hook.POSTROUTING, SRCNAT + 1): drop_forbidden_source_ports(family),
+        Chain("masqueraded", "filter", Hook.POSTROUTING, SRCNAT + 1): masqueraded,
     }
     return Ruleset(chains, node_sets(family))
 
@@ -169,11 +180,8 @@ def _forward(family: Family) -> list[Rule]:
     return rules
 
 
-def _only_own_links() -> list[Rule]:
-    """Returns the last rules of the host's forward chain, which drop forwarded traffic that is not orch's.
-
-    They are used on a host that must not act as a router for other machines. Bridged frames are still accepted.
-    """
+def _own_links() -> list[Rule]:
+    """Returns the rules that accept orch's traffic and bridged frames, on a host that must not act as a router."""
     return [
         Rule("traffic from tasks", f"{FROM_ROUTERS} accept"),
         Rule("traffic to tasks", f"{TO_ROUTERS} accept"),
@@ -183,8 +191,28 @@ def _only_own_links() -> list[Rule]:
         # cannot compare the input link with the output link directly, so a set pairs each bridge with itself.
         Rule("note the bridge for the next rule", 'meta iifkind "bridge" update @bridges { iifname . iifname }'),
         Rule("frames that stay on one bridge", "iifname . oifname @bridges accept"),
-        # deploy/uninstall.sh looks for this unconditional drop to tell whether only orch uses forwarding.
-        Rule("this host forwards only for orch: see orchd --forwarding", "drop"),
+    ]
+
+
+def _label_untranslated() -> list[Rule]:
+    """Returns the last rules of the forward chain on a host that also forwards what other programs translate.
+
+    Docker, Podman and libvirt use NAT for their containers and virtual machines, whereas nothing translates the packets
+    of a neighbour that routes through the host. SNAT comes after the forward hook, so a connection's first packet is
+    only labelled here. `_drop_untranslated` then decides.
+    """
+    return [
+        Rule("a neighbour may not pose as another program's container", f"{FAILS_REVERSE_PATH} drop"),
+        Rule("connections that another program has translated", "ct status snat,dnat accept"),
+        Rule(_FORWARDS_ONLY_FOR_ORCH, f"meta priority set {_NEEDS_SNAT_PRIORITY}"),
+    ]
+
+
+def _drop_untranslated() -> list[Rule]:
+    is_labelled = f"meta priority {_NEEDS_SNAT_PRIORITY}"
+    return [
+        Rule("another program has translated the source", f"{is_labelled} ct status snat meta priority set none"),
+        Rule(_FORWARDS_ONLY_FOR_ORCH, f"{is_labelled} drop"),
     ]
 
 

@@ -20,6 +20,8 @@ NODE_PEERS = "peers"
 NODE_OVERLAY_VNIS = "overlay_vnis"
 NODE_OVERLAY_PORTS = "overlay_ports"
 NODE_DATA_PATH_PORTS = "data_path_ports"
+NODE_NODES = "nodes"
+NODE_CLUSTER_PORTS = "cluster_ports"
 
 ROUTER_BACKENDS = "backends"
 ROUTER_PUBLISHED = "published"
@@ -55,6 +57,14 @@ def node_sets(family: Family) -> list[ElementSet]:
         ElementSet(NODE_OVERLAY_PORTS, f"type {_PORT}", "the ports of the unencrypted overlays"),
         ElementSet(NODE_DATA_PATH_PORTS, f"type {_PORT}", "the ports of VXLAN and WireGuard"),
         ElementSet("bridges", "type ifname . ifname", "the bridges in use, each paired with itself", timeout_s=60),
+    ]
+
+
+def mark_sets(family: Family) -> list[ElementSet]:
+    """Returns the declarations of the sets with which the host's table marks the traffic between nodes."""
+    return [
+        ElementSet(NODE_NODES, f"type {address_type(family)}", "the addresses of the cluster's nodes"),
+        ElementSet(NODE_CLUSTER_PORTS, f"type {_PORT}", "the ports on which nodes reach each other"),
     ]
 
 
