@@ -103,6 +103,8 @@ USER_CHAIN: Final = "user"
 FIREWALL_MARK: Final = 0x10000000
 #: The name prefix of the node's end of an uplink.
 UPLINK_PREFIX: Final = "orn-"
+#: The node's end of the temporary link from which a network check probes the host's firewall.
+PROBE_LINK: Final = "orp-probe"
 #: The name prefix of the link to a playground on the same host.
 PLAYGROUND_PREFIX: Final = "orb-"
 #: The interface name of the router's end of its uplink.

@@ -1699,7 +1699,6 @@ class PeerProbe(_message.Message):
     OVERLAY_FULL_FIELD_NUMBER: _builtins.int
     OVERLAY_STREAM_FIELD_NUMBER: _builtins.int
     CLOSED_PORTS_FIELD_NUMBER: _builtins.int
-    FORWARDED_FIELD_NUMBER: _builtins.int
     ENCRYPTED_OVERLAY_FAILS_FIELD_NUMBER: _builtins.int
     BLOCKED_PORTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
@@ -1712,10 +1711,8 @@ class PeerProbe(_message.Message):
     overlay_full: _builtins.bool
     overlay_stream: _builtins.bool
     """Whether a few kilobytes cross the overlay over TCP, which exercises the interface's offloads."""
-    forwarded: _builtins.bool
-    """Whether a task can reach the peer's host address, which requires forwarding and masquerading on this node."""
     encrypted_overlay_fails: _builtins.bool
-    """Whether packets cross the plain overlay, but not the encrypted one. False if either node cannot encrypt."""
+    """Whether the encrypted overlay was probed and gave no answer. It means nothing unless the peer has `can_encrypt`."""
     @_builtins.property
     def closed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The peer's manager ports that do not accept connections."""
@@ -1734,13 +1731,12 @@ class PeerProbe(_message.Message):
         overlay_full: _builtins.bool = ...,
         overlay_stream: _builtins.bool = ...,
         closed_ports: _abc.Iterable[_builtins.int] | None = ...,
-        forwarded: _builtins.bool = ...,
         encrypted_overlay_fails: _builtins.bool = ...,
         blocked_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_ping", b"answers_ping", "blocked_ports", b"blocked_ports", "closed_ports", b"closed_ports", "encrypted_overlay_fails", b"encrypted_overlay_fails", "forwarded", b"forwarded", "node_id", b"node_id", "overlay_full", b"overlay_full", "overlay_small", b"overlay_small", "overlay_stream", b"overlay_stream", "path_mtu_bytes", b"path_mtu_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers_ping", b"answers_ping", "blocked_ports", b"blocked_ports", "closed_ports", b"closed_ports", "encrypted_overlay_fails", b"encrypted_overlay_fails", "node_id", b"node_id", "overlay_full", b"overlay_full", "overlay_small", b"overlay_small", "overlay_stream", b"overlay_stream", "path_mtu_bytes", b"path_mtu_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1758,7 +1754,7 @@ class NetworkExamineResult(_message.Message):
     PROBES_FIELD_NUMBER: _builtins.int
     OPEN_PORTS_FIELD_NUMBER: _builtins.int
     CAN_ENCRYPT_FIELD_NUMBER: _builtins.int
-    INPUT_CHAINS_FIELD_NUMBER: _builtins.int
+    DROPPING_CHAINS_FIELD_NUMBER: _builtins.int
     clock_unix_ms: _builtins.int
     """The node's clock when the call for the last step arrived."""
     interface: _builtins.str
@@ -1776,8 +1772,10 @@ class NetworkExamineResult(_message.Message):
         """The TCP ports of routes and services that answer at the node's data-path address, as far as the node can tell."""
 
     @_builtins.property
-    def input_chains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The chains of the host's firewall that may drop incoming packets, such as "chain INPUT of table ip filter"."""
+    def dropping_chains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If an overlay probe has failed: the chains of the host's firewall that may drop its packets, such as
+        "chain INPUT of table ip filter".
+        """
 
     def __init__(
         self,
@@ -1790,11 +1788,11 @@ class NetworkExamineResult(_message.Message):
         probes: _abc.Iterable[Global___PeerProbe] | None = ...,
         open_ports: _abc.Iterable[_builtins.int] | None = ...,
         can_encrypt: _builtins.bool = ...,
-        input_chains: _abc.Iterable[_builtins.str] | None = ...,
+        dropping_chains: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_encrypt", b"can_encrypt", "clock_unix_ms", b"clock_unix_ms", "driver", b"driver", "findings", b"findings", "input_chains", b"input_chains", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "open_ports", b"open_ports", "probes", b"probes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_encrypt", b"can_encrypt", "clock_unix_ms", b"clock_unix_ms", "driver", b"driver", "dropping_chains", b"dropping_chains", "findings", b"findings", "interface", b"interface", "mtu_bytes", b"mtu_bytes", "open_ports", b"open_ports", "probes", b"probes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

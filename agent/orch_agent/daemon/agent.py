@@ -278,7 +278,6 @@ class Agent:
                 group.create_task(watch_routes(self._session.resend_description))
                 group.create_task(self._cdi.watch(self._session.resend_description))
                 group.create_task(self._network.data_path.watch(self._session.resend_description))
-                group.create_task(self._network.firewall.run(self._session.resend_description))
                 peers = PeerMonitor(self._network.sync.peers, self._network.sync.set_unresponsive_peers)
                 group.create_task(peers.watch())
                 group.create_task(peers.watch_silent(self._network.sync.set_lost_peers))
@@ -462,7 +461,6 @@ class Agent:
             cdi=self._cdi.catalogue,
         )
         description.btrfs_problem = self._pool_monitor.problem
-        description.firewall_problem = self._network.firewall.problem
         description.resource_pressures.extend(self._pressure_monitor.pressures)
         for pressure in description.resource_pressures:
             pressure.blocks_tasks = self._health.is_unusable(pressure.capacity.path)

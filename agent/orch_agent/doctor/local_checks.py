@@ -1,4 +1,4 @@
-"""Checks the node's own interface, resolvers, service name resolution and firewall."""
+"""Checks the node's own interface, resolvers and service name resolution."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from orch_agent.network import probe_packets
 from orch_agent.network.desired_state import LocalNode, service_on_network, spans_nodes
 from orch_agent.network.mtu import encryption_bytes, overhead_bytes
 from orch_kernel import KernelError
-from orch_model.network.addressing import data_path_ports
 from orch_network import limits
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import node_pb2 as calls
@@ -171,34 +170,8 @@ def check_mtus(
     return found
 
 
-def check_network_process(
-    status: Mapping[str, Any], nodes: Iterable[calls.ExaminedNode], data_path_port: int
-) -> list[calls.NodeFinding]:
-    """Turns the network process's status into findings: other firewalls, warnings and unresponsive encryption peers.
-
-    Args:
-        status: the network process's status response.
-        nodes: the nodes being checked. Nodes that do not respond to their manager are ignored.
-        data_path_port: the cluster's data-path port.
-    """
-    names = {node.data_path_address: node.hostname for node in nodes if node.answers}
-    _, port = data_path_ports(data_path_port)
-    return [
-        *_notes(status),
-        *(
-            calls.NodeFinding(
-                subject="encryption",
-                what=f"its tasks cannot reach tasks on {names[address]} over encrypted networks",
-                why=f"encrypted packets get no reply: UDP port {port} is blocked",
-                advice=f"open {port}/udp between all nodes",
-            )
-            for address in status["silent_nodes"]
-            if address in names
-        ),
-    ]
-
-
-def _notes(status: Mapping[str, Any]) -> list[calls.NodeFinding]:
+def network_process_notes(status: Mapping[str, Any]) -> list[calls.NodeFinding]:
+    """Turns the warnings in the network process's status response into notes for `orch doctor`."""
     return [
         calls.NodeFinding(subject=subject, what=what, why=why, note=True)
         for subject, pairs in status["notes"].items()

@@ -1,39 +1,58 @@
-"""Runs this node's steps of a cluster-wide network check (`orch doctor network`).
+"""Runs this node's steps of a network check, for `orch doctor network` and for the leader's background checks.
 
-During a check the node has a temporary overlay network with one placeholder task, which has no container. The network
-process creates that network like any other, so the results also apply to real tasks.
+In the first step, the node joins a temporary network and probes the paths through its own host. In the second step, it
+probes the other nodes. The last step removes the network. See decision 111.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from orch_agent.assignments import AssignedObjects
-from orch_agent.doctor import local_checks, plan
-from orch_agent.doctor.namespaces import run_inside
-from orch_agent.doctor.responder import PORT, Responder, listening_sockets
+from orch_agent.doctor import host_probes, local_checks, peer_probes, plan, temporary_network
+from orch_agent.doctor.handshakes import Target
+from orch_agent.doctor.host_probes import PortResults
+from orch_agent.doctor.peer_probes import Peer
+from orch_agent.doctor.probe_host import ProbeHost
+from orch_agent.doctor.temporary_network import TemporaryNetwork
 from orch_agent.errors import AgentError, LinkLost, LinkRefused
-from orch_agent.network import probe_packets
-from orch_agent.network.desired_state import LocalNode, desired_network, rows_of, service_on_network
-from orch_agent.network.mtu import interface_with, overhead_bytes, overlay_mtu
-from orch_agent.network.probe_packets import SMALL_BYTES, Packet
+from orch_agent.firewall.ports import IncomingPort
+from orch_agent.network.desired_state import LocalNode
+from orch_agent.network.mtu import interface_with, overhead_bytes
+from orch_agent.network.probe_packets import SMALL_BYTES
 from orch_agent.packet_client import PacketLink
 from orch_kernel import KernelError
 from orch_network import protocol
+from orch_network.addresses import IPV4, IPV6, Family
+from orch_network.host.features import addresses_by_link
+from orch_network.kernel.nftables import Hook
 from orch_proto import node_pb2 as calls
-from orch_rpc.addresses import Address, parse_address
 from orch_support import loggers
 from orch_support.clock import now_unix_ms
 
 log = loggers.get("doctor")
 #: A check is closed automatically after this time if the client abandons it.
 _ABANDONED_S: Final = 20.0
-_CONNECT_S: Final = 1.0
+_MAX_CHAINS: Final = 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeView:
+    """The functions through which a network check reads the node's current state."""
+
+    local_node: Callable[[], LocalNode]
+    assigned: Callable[[], AssignedObjects]
+    #: Returns the IDs of the tasks that are attached to a network.
+    attached: Callable[[], Collection[str]]
+    #: Returns the ports on which the node serves clients at present.
+    ports: Callable[[], list[IncomingPort]]
+    #: Returns the UID with which HAProxy connects to tasks, or 0 if it has no tasks to connect to.
+    haproxy_user_id: Callable[[], int]
 
 
 @dataclass(slots=True)
@@ -41,58 +60,41 @@ class _ActiveCheck:
     """A network check in progress."""
 
     id: str
-    namespace: Path
-    mtu: int
-    responder: Responder
+    is_background: bool
+    network: TemporaryNetwork
+    is_encrypted: bool
     timer: asyncio.TimerHandle
-
-
-class _Reached(NamedTuple):
-    """The overlay addresses that answered a small packet, a full-size packet and a TCP stream."""
-
-    small: set[str]
-    full: set[str]
-    stream: set[str]
+    #: The kinds of packet that have not got from the placeholder task to the probe host.
+    failed_egress: list[str] = field(default_factory=list)
 
 
 class NetworkDoctor:
-    """Runs this node's part of `orch doctor network`, one check at a time.
-
-    It sets up a temporary overlay network, probes the other nodes over it, and checks the node's own DNS and firewall.
+    """Runs this node's part of network checks, one check at a time.
 
     Args:
         link: the connection to the network process.
-        local_node: returns this node's data-path settings.
-        assigned: returns the node's assignments.
-        attached: returns the IDs of the tasks that are attached to a network.
+        node: the node's state.
         namespaces: the directory in which the network process mounts network namespaces.
     """
 
-    def __init__(
-        self,
-        link: PacketLink,
-        local_node: Callable[[], LocalNode],
-        assigned: Callable[[], AssignedObjects],
-        attached: Callable[[], Collection[str]],
-        namespaces: Path,
-    ) -> None:
+    def __init__(self, link: PacketLink, node: NodeView, namespaces: Path) -> None:
         self._link = link
-        self._get_local_node = local_node
-        self._assigned_objects = assigned
-        self._attached = attached
+        self._node = node
         self._namespaces = namespaces
+        self._probe_host = ProbeHost()
         self._current: _ActiveCheck | None = None
         self._lock = asyncio.Lock()
         self._expiry_task: asyncio.Task[None] | None = None
 
     @property
-    def _local_node(self) -> LocalNode:
-        return self._get_local_node()
+    def task_ids(self) -> list[str]:
+        """The IDs of the placeholder task and of its networks while a check is in progress, and otherwise empty."""
+        return [plan.NAME, plan.ENCRYPTED.name] if self._current is not None or self._lock.locked() else []
 
     @property
-    def task_ids(self) -> list[str]:
-        """A list with the ID of the check's placeholder task while a check is in progress, and otherwise empty."""
-        return [plan.NAME] if self._current is not None or self._lock.locked() else []
+    def _family(self) -> Family:
+        """The IP version of the node's data-path address, at which its ports are probed."""
+        return IPV6 if ":" in self._node.local_node().data_path_address else IPV4
 
     async def run_step(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
         """Runs one step of a network check on this node: open (set up), probe the other nodes, or close (clean up).
@@ -106,7 +108,7 @@ class NetworkDoctor:
         async with self._lock:
             match call.step:
                 case calls.EXAMINATION_STEP_OPEN:
-                    return await self._start(call)
+                    return await self._open(call)
                 case calls.EXAMINATION_STEP_PROBE:
                     return await self._probe(call)
                 case calls.EXAMINATION_STEP_CLOSE:
@@ -116,53 +118,75 @@ class NetworkDoctor:
                 case step:
                     raise AgentError(f"this node does not support network check step {step}; upgrade it")
 
+    async def probe_ports(self, call: calls.PortsProbeCall) -> calls.PortsProbeResult:
+        """Probes the routes and published ports of some services from the probe host, and reports the closed ones.
+
+        Raises:
+            KernelError: the probe host cannot be created.
+        """
+        services = self._node.assigned().services
+        has_routes = any(services[each].routes for each in call.service_ids if each in services)
+        # The ports of routes belong to no service.
+        owners = {*call.service_ids, ""} if has_routes else set(call.service_ids)
+        targets = self._targets([port for port in self._node.ports() if port.service_id in owners])
+        if not targets:
+            return calls.PortsProbeResult()
+        async with self._probe_host.connected(with_ipv6=_has_ipv6(targets.values())) as outside:
+            results = await self._probe_own_ports(outside, targets)
+        return calls.PortsProbeResult(findings=await host_probes.closed_port_findings(results.closed, self._family))
+
     # ---- open and close ------------------------------------------------------------------------------
 
-    async def _start(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        if self._current is not None and self._current.id != call.examination_id:
+    async def _open(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
+        current = self._current
+        # A background check gives way to any other check, also to that of a new leader.
+        if current is not None and current.id != call.examination_id and not current.is_background:
             raise _busy_error()
+        await self._close()
         result = calls.NetworkExamineResult()
-        interface = interface_with(self._local_node.data_path_address) if self._local_node.data_path_address else None
+        address = self._node.local_node().data_path_address
+        interface = interface_with(address) if address else None
         if interface is not None:
             result.interface, result.mtu_bytes = interface
             result.driver = local_checks.interface_driver(result.interface)
-        found = await asyncio.gather(
-            self._join(call), local_checks.check_resolvers(), self._check_names(), self._check_network_process(call)
+        if call.is_background:
+            await self._join_and_probe_host(call, result)
+            return result
+        _, resolvers, names, notes = await asyncio.gather(
+            self._join_and_probe_host(call, result),
+            local_checks.check_resolvers(),
+            self._check_names(),
+            self._network_process_notes(),
         )
-        result.findings.extend(finding for findings in found for finding in findings)
+        result.findings.extend([*resolvers, *names, *notes])
         return result
 
-    async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
-        """Creates the temporary network, attaches the placeholder task and starts responding to probes."""
-        position = _position(call, self._local_node.node_id)
-        if self._current is not None or position is None or not self._local_node.data_path_address:
-            return []
-        # Use the interface's full MTU, so that each path is measured instead of assumed.
-        local_node = replace(self._local_node, mtu=overlay_mtu(self._local_node.data_path_address))
-        network = desired_network(plan.network(call.data_path_port), local_node)
-        assert network is not None
-        planned = plan.service(call.nodes)
-        (on,) = planned.networks
-        service = service_on_network(planned, on, rows_of(on), self._local_node, spans=True)
-        task = protocol.Task(plan.NAME, (protocol.TaskAddress(plan.NAME, str(plan.address_of(position))),), plan.NAME)
+    async def _join_and_probe_host(self, call: calls.NetworkExamineCall, result: calls.NetworkExamineResult) -> None:
+        """Joins the temporary network and probes the paths through this host, adding the outcome to `result`."""
+        local_node = self._node.local_node()
+        position = _position(call, local_node.node_id)
+        if position is None or not local_node.data_path_address:
+            return
+        assigned = self._node.assigned()
+        is_encrypted = call.with_encryption and bool(local_node.key) and any(assigned.peers.values())
+        # IPv6 would turn on the host's IPv6 forwarding, so it is tested only where a real network has done that.
+        with_ipv6 = any(network.spec.enable_ipv6 for network in assigned.networks.values())
         try:
-            await self._remove()
-            await self._link.call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}, timeout_s=2)
-            patch = {"network_id": plan.NAME, "service": protocol.to_json(service)}
-            await self._link.call(protocol.OP_SERVICE_PATCH, patch, timeout_s=2)
-            attached = await self._link.call(protocol.OP_ATTACH, {"task": protocol.to_json(task)}, timeout_s=2)
-            namespace = Path(attached["netns"])
-            responder = await Responder.start(*await run_inside(namespace, listening_sockets))
+            await temporary_network.leave(self._link)
+            network = await temporary_network.join(
+                self._link, call, local_node, position, with_encryption=is_encrypted, with_ipv6=with_ipv6
+            )
         except (LinkLost, LinkRefused, KernelError, OSError) as error:
-            await self._remove()
-            advice = "check orchd's log on that node"
-            return [
-                calls.NodeFinding(
-                    subject="overlay", what="the node cannot create an overlay network", why=str(error), advice=advice
-                )
-            ]
-        self._current = _ActiveCheck(call.examination_id, namespace, network.mtu, responder, self._schedule_expiry())
-        return []
+            await temporary_network.leave(self._link)
+            if call.is_background and isinstance(error, LinkLost):
+                raise  # The node reports an unresponsive network process on its own, and with more patience.
+            what = "cannot create an overlay network"
+            result.findings.add(subject="overlay", what=what, why=str(error), advice="check orchd's log on that node")
+            return
+        timer = self._schedule_expiry()
+        self._current = _ActiveCheck(call.examination_id, call.is_background, network, is_encrypted, timer)
+        result.can_encrypt = is_encrypted
+        await self._probe_own_host(self._current, result, with_ipv6=with_ipv6)
 
     def _schedule_expiry(self) -> asyncio.TimerHandle:
         def abandon() -> None:
@@ -178,129 +202,124 @@ class NetworkDoctor:
     async def _close(self) -> None:
         if self._current is not None:
             self._current.timer.cancel()
-            self._current.responder.close()
+            self._current.network.responder.close()
             self._current = None
-            await self._remove()
+            await temporary_network.leave(self._link)
 
-    async def _remove(self) -> None:
-        """Removes the check's temporary network and placeholder task, even if an earlier orchd created them.
+    # ---- this host -----------------------------------------------------------------------------------
 
-        Errors are ignored, because the periodic network reconciliation removes any leftovers.
-        """
-        with suppress(LinkLost, LinkRefused):
-            await self._link.call(protocol.OP_DETACH, {"task_id": plan.NAME}, timeout_s=2)
-            await self._link.call(protocol.OP_NETWORK_REMOVE, {"id": plan.NAME}, timeout_s=2)
+    async def _probe_own_host(
+        self, check: _ActiveCheck, result: calls.NetworkExamineResult, *, with_ipv6: bool
+    ) -> None:
+        targets = self._targets(self._node.ports())
+        families = (IPV4, IPV6) if with_ipv6 else (IPV4,)
+        async with self._probe_host.connected(with_ipv6=with_ipv6 or _has_ipv6(targets.values())) as outside:
+            ports, check.failed_egress, proxy_findings = await asyncio.gather(
+                self._probe_own_ports(outside, targets),
+                host_probes.probe_egress(check.network.task, outside, families),
+                self._probe_router(check.network),
+            )
+        result.findings.extend([*await host_probes.closed_port_findings(ports.closed, self._family), *proxy_findings])
+        address = self._node.local_node().data_path_address
+        result.open_ports.extend(port.port for port in ports.open if targets[port] == (address, port.port))
 
-    # ---- local checks --------------------------------------------------------------------------------
+    def _targets(self, ports: list[IncomingPort]) -> dict[IncomingPort, Target]:
+        """Chooses the ports to probe, and the local address at which to probe each of them."""
+        data_path_address = self._node.local_node().data_path_address
+        local = {address for addresses in addresses_by_link().values() for address in addresses}
+        targets = {}
+        for port in host_probes.choose_ports(ports):
+            address = data_path_address if port.host_ip in ("", "0.0.0.0", "::") else port.host_ip  # noqa: S104
+            # A floating IP may be on another node at present, and a port may be published for one IP version only.
+            is_served = address in local and (not port.host_ip or (":" in port.host_ip) == (":" in address))
+            if is_served and (port.protocol == "tcp" or ":" not in address):
+                targets[port] = (address, port.port)
+        return targets
+
+    async def _probe_own_ports(self, outside: Path, targets: dict[IncomingPort, Target]) -> PortResults:
+        node_id = self._node.local_node().node_id
+        local_services = {
+            service.service_id
+            for service in self._node.assigned().services.values()
+            if service.ports and any(task.node_id == node_id for each in service.networks for task in each.endpoints)
+        }
+        return await host_probes.probe_ports(outside, targets, local_services)
+
+    async def _probe_router(self, network: TemporaryNetwork) -> list[calls.NodeFinding]:
+        user_id = self._node.haproxy_user_id()
+        return await host_probes.probe_router(network.router, user_id) if user_id else []
 
     async def _check_names(self) -> list[calls.NodeFinding]:
-        lookups = local_checks.lookups(self._assigned_objects(), self._local_node, self._attached(), self._namespaces)
+        node = self._node
+        lookups = local_checks.lookups(node.assigned(), node.local_node(), node.attached(), self._namespaces)
         return await local_checks.check_names(lookups)
 
-    async def _check_network_process(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
+    async def _network_process_notes(self) -> list[calls.NodeFinding]:
         with suppress(LinkLost, LinkRefused):
-            status = await self._link.call(protocol.OP_STATUS, timeout_s=2)
-            return local_checks.check_network_process(status, call.nodes, call.data_path_port)
+            return local_checks.network_process_notes(await self._link.call(protocol.OP_STATUS, timeout_s=2))
         return []
 
     # ---- other nodes ---------------------------------------------------------------------------------
 
     async def _probe(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        position = _position(call, self._local_node.node_id)
-        if position is None or not self._local_node.data_path_address:
-            return calls.NetworkExamineResult()
-        if self._current is not None and self._current.id != call.examination_id:
-            raise _busy_error()
-        peers = {plan.address_of(other): call.nodes[other] for other in plan.peers_of(position, len(call.nodes))}
-        by_address = {str(address): node for address, node in peers.items() if node.data_path_address}
-        own_address = self._local_node.data_path_address
-        interface = interface_with(own_address)
-        largest = interface[1] if interface is not None else self._local_node.mtu + overhead_bytes(own_address)
-        mtus, closed = await asyncio.gather(
-            asyncio.to_thread(
-                probe_packets.path_mtu, [node.data_path_address for node in by_address.values()], largest
-            ),
-            self._closed_ports([node for node in by_address.values() if node.answers and node.manager_address]),
-        )
-        # Networks adapt their MTU to the path, so no task sends larger packets than this.
-        path_mtus = {
-            address: mtus.get(node.data_path_address, 0) - overhead_bytes(own_address)
-            for address, node in by_address.items()
-            if node.answers
-        }
-        overlay = await self._probe_overlay(path_mtus)
-        forwarded = await self._forwarded(mtus)
         result = calls.NetworkExamineResult()
-        narrowest = min((size for size in mtus.values() if size > SMALL_BYTES), default=largest)
-        result.findings.extend(local_checks.check_mtus(self._assigned_objects(), self._local_node, narrowest, largest))
-        for address, node in by_address.items():
-            result.probes.add(
-                node_id=node.node_id,
-                answers_ping=node.data_path_address in mtus,
-                path_mtu_bytes=mtus.get(node.data_path_address, 0),
-                overlay_small=address in overlay.small,
-                overlay_full=address in overlay.full,
-                overlay_stream=address in overlay.stream,
-                closed_ports=closed.get(node.node_id, ()),
-                forwarded=node.data_path_address in forwarded,
-            )
+        local_node = self._node.local_node()
+        position = _position(call, local_node.node_id)
+        check = self._current
+        if check is not None and check.id != call.examination_id:
+            raise _busy_error()
+        if position is None or not local_node.data_path_address:
+            return result
+        if check is None and call.is_background:
+            raise AgentError("this network check has ended")
+        peers = [
+            Peer(call.nodes[other], other, result.probes.add(node_id=call.nodes[other].node_id))
+            for other in plan.peers_of(position, len(call.nodes))
+            if call.nodes[other].data_path_address
+        ]
+        interface = interface_with(local_node.data_path_address)
+        largest = (
+            interface[1] if interface is not None else local_node.mtu + overhead_bytes(local_node.data_path_address)
+        )
+        if check is None:
+            await peer_probes.probe_paths(peers, largest)
+            return result
+        reaches_other_nodes = await self._probe_peers(check, position, peers, largest)
+        narrowest = min(
+            (each.path_mtu_bytes for each in result.probes if each.path_mtu_bytes > SMALL_BYTES), default=largest
+        )
+        result.findings.extend(local_checks.check_mtus(self._node.assigned(), local_node, narrowest, largest))
+        result.findings.extend(
+            await host_probes.egress_findings(check.failed_egress, reaches_other_nodes=reaches_other_nodes)
+        )
+        if not all(each.overlay_small and not each.encrypted_overlay_fails for each in result.probes):
+            chains = await asyncio.to_thread(host_probes.chains_that_drop, self._family, Hook.INPUT, Hook.OUTPUT)
+            result.dropping_chains.extend(chains[:_MAX_CHAINS])
         return result
 
-    async def _probe_overlay(self, path_mtus: Mapping[str, int]) -> _Reached:
-        """Probes the placeholder tasks of other nodes over the temporary overlay, and returns which ones answered.
+    async def _probe_peers(self, check: _ActiveCheck, position: int, peers: list[Peer], largest: int) -> bool | None:
+        """Runs all probes of other nodes, and returns whether the placeholder task reaches their hosts, if known."""
+        answering = [peer for peer in peers if peer.node.answers]
+        overhead = overhead_bytes(self._node.local_node().data_path_address)
+        # Only one end of each path probes. If both began a WireGuard handshake at once, it could take five seconds.
+        encrypted = [peer for peer in answering if check.is_encrypted and peer.position > position]
 
-        Each gets a small packet and a full-size packet and, if the latter is answered, a TCP stream.
+        async def probe_paths_and_overlay() -> None:
+            await peer_probes.probe_paths(peers, largest)
+            await peer_probes.probe_overlay(check.network, answering, overhead)
 
-        Args:
-            path_mtus: the measured path MTU for each overlay address, in bytes. A tiny value means that the host
-                ignores large pings, so the interface's MTU is tried instead.
-        """
-        if self._current is None:
-            return _Reached(set(), set(), set())
-        mtu = self._current.mtu
-        largest = {address: min(size, mtu) if size > SMALL_BYTES else mtu for address, size in path_mtus.items()}
+        async def probe_ports_and_egress() -> bool | None:
+            answers = await peer_probes.probe_ports(answering)
+            return await peer_probes.task_reaches_hosts(check.network, answering, answers)
 
-        def probe() -> _Reached:
-            sent = [Packet(address, size) for address in largest for size in (SMALL_BYTES, largest[address])]
-            replies = probe_packets.echo(sent, PORT)
-            small = {packet.address for packet in replies}
-            full = {packet.address for packet in replies if packet.size_bytes == largest[packet.address]}
-            return _Reached(small, full, probe_packets.streams(full, PORT))
+        _, _, reaches_other_nodes = await asyncio.gather(
+            probe_paths_and_overlay(), peer_probes.probe_encryption(check.network, encrypted), probe_ports_and_egress()
+        )
+        return reaches_other_nodes
 
-        return await run_inside(self._current.namespace, probe)
 
-    async def _forwarded(self, answering: Collection[str]) -> set[str]:
-        """Pings other nodes' addresses from the placeholder task, and returns those that reply.
-
-        `answering` are the addresses that reply to the host itself, so this tests whether the host forwards tasks'
-        packets.
-        """
-        if self._current is None or not answering:
-            return set()
-        sent = [Packet(address, SMALL_BYTES) for address in answering]
-        replies = await run_inside(self._current.namespace, lambda: probe_packets.ping(sent, tries=3))
-        return {packet.address for packet in replies}
-
-    @staticmethod
-    async def _closed_ports(managers: list[calls.ExaminedNode]) -> dict[str, list[int]]:
-        """Connects to each manager's API port and join port, and returns the ports that are unreachable, by node ID."""
-
-        async def closed(address: Address) -> list[int]:
-            try:
-                async with asyncio.timeout(_CONNECT_S):
-                    _, writer = await asyncio.open_connection(address.host, address.port)
-            except (OSError, TimeoutError):
-                return [address.port]
-            writer.close()
-            return []
-
-        async def probe_manager(node: calls.ExaminedNode) -> list[int]:
-            address = parse_address(node.manager_address)
-            manager_port, join_port = await asyncio.gather(closed(address), closed(address.for_joining))
-            return manager_port + join_port
-
-        found = await asyncio.gather(*map(probe_manager, managers))
-        return {node.node_id: ports for node, ports in zip(managers, found, strict=True)}
+def _has_ipv6(targets: Collection[Target]) -> bool:
+    return any(":" in address for address, _ in targets)
 
 
 def _busy_error() -> AgentError:

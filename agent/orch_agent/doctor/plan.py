@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv4Network
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Address, IPv6Network
 from typing import Final
 
 from orch_proto import defaults
@@ -12,21 +13,15 @@ from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 
-#: The ID of the network, its service and the node's placeholder task.
+#: The ID of the node's placeholder task, and of the plain network and its service.
 NAME: Final = "orch-doctor"
-#: Reserved for network tests (RFC 2544). The addresses are visible only inside the temporary network.
-SUBNET: Final = IPv4Network("198.18.0.0/16")
-GATEWAY: Final = SUBNET[1]
-VIRTUAL_ADDRESS: Final = SUBNET[2]
+#: The placeholder task's address for outgoing IPv6 connections. It never crosses the overlay.
+IPV6_ADDRESS: Final = IPv6Address("fd6f:7263:6804::10")
+_IPV6_SUBNET: Final = IPv6Network("fd6f:7263:6804::/64")
 _FIRST: Final = 16
 MAX_NODES: Final = 1024
 #: Up to this many nodes, every pair is probed. In larger clusters each node probes a subset.
 ALL_PAIRS_NODES: Final = 32
-
-
-def address_of(position: int) -> IPv4Address:
-    """Returns the address on the temporary network of the node at `position` in the list of checked nodes."""
-    return SUBNET[_FIRST + position]
 
 
 def peers_of(position: int, count: int) -> list[int]:
@@ -41,25 +36,47 @@ def peers_of(position: int, count: int) -> list[int]:
     return [(position + step) % count for step in steps if step < count]
 
 
-def network(data_path_port: int) -> objects.Network:
-    """Returns the Network object of the check's temporary overlay, as the leader's allocator would produce it."""
-    result = objects.Network(id=NAME, vni=defaults.VNI_DOCTOR, data_path_port=data_path_port)
-    result.spec.annotations.name = NAME
-    result.ipam.pools.add(subnet=str(SUBNET), gateway=str(GATEWAY))
-    return result
+@dataclass(frozen=True, slots=True)
+class Overlay:
+    """The plan of one temporary network, which has one service with a placeholder task on each node."""
+
+    #: The ID of the network and of its service.
+    name: str
+    subnet: IPv4Network
+    vni: int
+    is_encrypted: bool
+
+    def address_of(self, position: int) -> str:
+        """Returns the address of the placeholder task on the node at `position` in the list of checked nodes."""
+        return str(self.subnet[_FIRST + position])
+
+    def network(self, data_path_port: int, *, with_ipv6: bool = False) -> objects.Network:
+        """Returns the Network object, as the leader's allocator would produce it."""
+        result = objects.Network(id=self.name, vni=self.vni, data_path_port=data_path_port)
+        result.spec.annotations.name = self.name
+        result.spec.encrypted = self.is_encrypted
+        result.ipam.pools.add(subnet=str(self.subnet), gateway=str(self.subnet[1]))
+        if with_ipv6:
+            result.ipam.pools.add(subnet=str(_IPV6_SUBNET), gateway=str(_IPV6_SUBNET[1]))
+        return result
+
+    def service(self, nodes: Sequence[calls.ExaminedNode]) -> dispatcher.ServiceEndpoints:
+        """Returns the endpoints of the service: one placeholder task on each responsive node."""
+        result = dispatcher.ServiceEndpoints(service_id=self.name, name=self.name, mode=types.ENDPOINT_MODE_VIP)
+        attachment = result.networks.add(network_id=self.name, virtual_ip=str(self.subnet[2]))
+        for position, node in enumerate(nodes):
+            if node.answers and node.data_path_address:
+                attachment.endpoints.add(
+                    task_id=f"{NAME}-{position}",
+                    slot=position + 1,
+                    address=f"{self.address_of(position)}/{self.subnet.prefixlen}",
+                    node_id=node.node_id,
+                    data_path_address=node.data_path_address,
+                )
+        return result
 
 
-def service(nodes: Sequence[calls.ExaminedNode]) -> dispatcher.ServiceEndpoints:
-    """Returns the endpoints of the check's temporary service: one placeholder task on each responsive node."""
-    result = dispatcher.ServiceEndpoints(service_id=NAME, name=NAME, mode=types.ENDPOINT_MODE_VIP)
-    attachment = result.networks.add(network_id=NAME, virtual_ip=str(VIRTUAL_ADDRESS))
-    for position, node in enumerate(nodes):
-        if node.answers and node.data_path_address:
-            attachment.endpoints.add(
-                task_id=f"{NAME}-{position}",
-                slot=position + 1,
-                address=f"{address_of(position)}/{SUBNET.prefixlen}",
-                node_id=node.node_id,
-                data_path_address=node.data_path_address,
-            )
-    return result
+# The subnets are reserved for network tests (RFC 2544), and visible only inside the temporary networks.
+# Both VXLAN identifiers are outside the range that the allocator uses.
+PLAIN: Final = Overlay(NAME, IPv4Network("198.18.0.0/16"), defaults.VNI_DOCTOR, is_encrypted=False)
+ENCRYPTED: Final = Overlay(f"{NAME}-encrypted", IPv4Network("198.19.0.0/17"), defaults.VNI_FIRST - 1, is_encrypted=True)

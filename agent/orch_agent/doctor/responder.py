@@ -29,12 +29,13 @@ class _Echo(asyncio.DatagramProtocol):
         self._transport.sendto(data, addr)
 
 
-def listening_sockets() -> tuple[socket.socket, socket.socket]:
+def listening_sockets(*, with_ipv6: bool = False) -> tuple[socket.socket, socket.socket]:
     """Opens the responder's UDP and TCP sockets, in that order, in the calling thread's network namespace."""
+    family = socket.AF_INET6 if with_ipv6 else socket.AF_INET  # In a new namespace, IPv6 sockets accept IPv4 too.
     with contextlib.ExitStack() as undo:
-        datagrams = undo.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
+        datagrams = undo.enter_context(socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
         datagrams.bind(("", PORT))
-        streams = undo.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+        streams = undo.enter_context(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
         streams.bind(("", PORT))
         streams.listen(128)
         undo.pop_all()

@@ -39,7 +39,6 @@ _VLAN_TAG_BYTES: Final = 4
 _STEPS: Final = 16
 SMALL_BYTES: Final = 96
 STREAM_BYTES: Final = 64 * 1024
-_STREAM_TIMEOUT_S: Final = 1.0
 _MAX_CONCURRENT_STREAMS: Final = 64
 
 
@@ -197,36 +196,38 @@ def _between(passing: int, bounds: Sequence[int]) -> range:
     return range(passing + step, above, step)
 
 
-def echo(packets: Collection[Packet], port: int) -> set[Packet]:
-    """Sends UDP packets to an echo ``port`` without fragmentation and returns those that came back."""
+def echo(packets: Collection[Packet], port: int, timeout_s: float) -> set[Packet]:
+    """Sends unfragmented UDP packets of one IP version to an echo ``port``, and returns those that come back."""
+    ip = _ICMP6 if any(":" in packet.address for packet in packets) else _ICMP4
     token = os.urandom(8)
 
     def write(key: int, packet: Packet) -> tuple[bytes, tuple[str, int]]:
         data = _KEY.pack(token, key)
-        return data.ljust(packet.size_bytes - _IP_HEADER - _UDP_HEADER, b"\0"), (packet.address, port)
+        return data.ljust(packet.size_bytes - ip.ip_header_bytes - _UDP_HEADER, b"\0"), (packet.address, port)
 
     def read(data: bytes) -> int | None:
         if len(data) < _KEY.size:
             return None
         return int.from_bytes(data[8:10], "big") if data.startswith(token) else None
 
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PROBE_MTU)
-        return _exchange(sock, packets, write, read, _TRIES)
+    with socket.socket(ip.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+        for level, option, value in ip.options:
+            sock.setsockopt(level, option, value)
+        return _exchange(sock, packets, write, read, math.ceil(timeout_s / _INTERVAL_S))
 
 
-def streams(addresses: Collection[str], port: int) -> set[str]:
+def streams(addresses: Collection[str], port: int, timeout_s: float) -> set[str]:
     """Tests TCP by sending ``STREAM_BYTES`` to a port, and returns the addresses that reply with the right checksum."""
     if not addresses:
         return set()
     with ThreadPoolExecutor(min(len(addresses), _MAX_CONCURRENT_STREAMS)) as threads:
-        return set(compress(addresses, threads.map(lambda address: _stream(address, port), addresses)))
+        return set(compress(addresses, threads.map(lambda address: _stream(address, port, timeout_s), addresses)))
 
 
-def _stream(address: str, port: int) -> bool:
+def _stream(address: str, port: int, timeout_s: float) -> bool:
     data = os.urandom(STREAM_BYTES)
     try:
-        with socket.create_connection((address, port), _STREAM_TIMEOUT_S) as connection:
+        with socket.create_connection((address, port), timeout_s) as connection:
             connection.sendall(data)
             return connection.recv(4, socket.MSG_WAITALL) == zlib.crc32(data).to_bytes(4, "big")
     except OSError:

@@ -79,6 +79,8 @@ class NodeCallHandler:
                 result.task_stats.CopyFrom(calls.TaskStatsResult(stats=stats))
             case "network_examine":
                 result.network_examine.CopyFrom(await self.doctor.run_step(call.network_examine))
+            case "ports_probe":
+                result.ports_probe.CopyFrom(await self.doctor.probe_ports(call.ports_probe))
             case "task_examine":
                 result.task_examine.CopyFrom(await self.task_doctor.examine(call.task_examine))
             case "image_transfers":

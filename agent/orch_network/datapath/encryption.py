@@ -123,13 +123,6 @@ class Encryption:
             self._link.execute([rt.delete_route(_route(peer, link.index)) for peer in removed])
             self._link.execute([rt.replace_route(_route(peer, link.index)) for peer in added])
 
-    def silent_nodes(self) -> list[str]:
-        """Returns the addresses of the nodes that were sent WireGuard packets but have never replied."""
-        if not self._port:
-            return []
-        device = wireguard.read_device(self._generic, self._family, _DEVICE)
-        return sorted(format_address(peer.address) for peer in device.silent)
-
     # ---- reconciliation --------------------------------------------------------------------------------------------
     def repair(self) -> list[tuple[str, str]]:
         """Restores the encryption namespace and the WireGuard device, including its address, peers and routes.

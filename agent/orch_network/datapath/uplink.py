@@ -44,6 +44,12 @@ class Uplink:
 
     index: int
 
+    @classmethod
+    def with_address(cls, address: bytes) -> Uplink:
+        """Returns the uplink whose subnet contains a packed address."""
+        pool = UPLINK_POOLS[family_of(address)].network
+        return cls((int.from_bytes(address, "big") - int.from_bytes(pool, "big")) >> UPLINK_HOST_BITS)
+
     def node_address(self, family: Family) -> bytes:
         """Returns the IP address of the host's end of the uplink."""
         return self.address(family, NODE_HOST)

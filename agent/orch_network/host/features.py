@@ -18,7 +18,7 @@ _LINK_LOCAL = (b"\xa9\xfe", b"\xfe\x80")
 
 
 def _is_reported(name: str) -> bool:
-    return name not in ("", "lo") and not name.startswith(limits.UPLINK_PREFIX)
+    return name not in ("", "lo", limits.PROBE_LINK) and not name.startswith(limits.UPLINK_PREFIX)
 
 
 def node_features() -> list[str]:

@@ -36,7 +36,6 @@ _FAMILY_ID, _FAMILY_NAME = 1, 2
 _GET_DEVICE, _SET_DEVICE = 0, 1
 _IFNAME, _PRIVATE_KEY, _PUBLIC_KEY, _LISTEN_PORT, _PEERS = 2, 3, 4, 6, 8
 _PEER_KEY, _PEER_FLAGS, _PEER_ENDPOINT, _PEER_ALLOWED = 1, 3, 4, 9
-_PEER_RECEIVED, _PEER_SENT = 7, 8
 _REMOVE_ME, _REPLACE_ALLOWED = 1, 2
 _ALLOWED_FAMILY, _ALLOWED_ADDRESS, _ALLOWED_BITS = 1, 2, 3
 _GENERIC_HEADER: Final = struct.Struct("=BBxx")
@@ -54,15 +53,11 @@ class WireGuardPeer:
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """The state of a WireGuard device: its public key, UDP port and peers.
-
-    ``silent`` has the peers that were sent packets but have never replied.
-    """
+    """The state of a WireGuard device: its public key, UDP port and peers."""
 
     key: bytes
     port: int
     peers: frozenset[WireGuardPeer]
-    silent: frozenset[WireGuardPeer]
 
 
 def overhead_bytes(underlay: Family) -> int:
@@ -163,7 +158,6 @@ def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
     key = b""
     port = 0
     addresses: dict[bytes, bytes] = {}  # each peer's address, by public key
-    silent: set[bytes] = set()
     for body in link.dump(query):
         attributes = parse_attributes(body, _GENERIC_HEADER.size)
         key = attributes.get(_PUBLIC_KEY, key)
@@ -172,9 +166,7 @@ def read_device(link: NetlinkSocket, family: int, name: str) -> Device:
         for _, peer in iterate_attributes(attributes.get(_PEERS, b"")):
             fields = parse_attributes(peer)
             addresses.setdefault(fields[_PEER_KEY], b"")
-            if any(fields.get(_PEER_SENT, b"")) and not any(fields.get(_PEER_RECEIVED, b"")):
-                silent.add(fields[_PEER_KEY])
             for _, allowed in iterate_attributes(fields.get(_PEER_ALLOWED, b"")):
                 addresses[fields[_PEER_KEY]] = parse_attributes(allowed).get(_ALLOWED_ADDRESS, b"")
     peers = frozenset(WireGuardPeer(address, peer_key) for peer_key, address in addresses.items())
-    return Device(key, port, peers, frozenset(peer for peer in peers if peer.key in silent))
+    return Device(key, port, peers)

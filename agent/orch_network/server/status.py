@@ -16,8 +16,7 @@ def status(controller: NetworkController) -> dict[str, object]:
     """Builds the response to the ``status`` operation, without changing anything.
 
     It has the desired and the actual numbers of objects, a summary of each network, the attached tasks and the
-    counters. ``notes`` maps a subject to warnings for users, as (summary, detail) pairs. ``silent_nodes`` lists the
-    WireGuard peers that have never replied.
+    counters. ``notes`` maps a subject to warnings for users, as (summary, detail) pairs.
     """
     notes = {"firewall": controller.node.firewall_warnings(), "network": _warnings(controller)}
     networks = {
@@ -48,7 +47,6 @@ def status(controller: NetworkController) -> dict[str, object]:
         "networks": networks,
         "tasks": sorted(controller.tasks),
         "notes": notes,
-        "silent_nodes": controller.encryption.silent_nodes(),
         "counters": stats(controller),
     }
 

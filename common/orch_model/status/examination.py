@@ -53,4 +53,5 @@ class Examination:
             if any(finding.subject == "overlay" for finding in result.findings)
         }
         eligible = {node.node_id for node in self.nodes if node.answers and node.data_path_address}
-        return (eligible & self.opened.keys()) - failed
+        # A node that has missed the second step may have left the temporary network before the others probed it.
+        return (eligible & self.opened.keys() & self.probed.keys()) - failed

@@ -1,4 +1,4 @@
-"""Turns the measurements of `orch doctor network` into findings.
+"""Turns the measurements of a network check into findings, for `orch doctor network` and for `orch status`.
 
 Every node probes every other node, so one fault shows up in many probes. These rules report each fault once: a path
 between two nodes counts only for the first check that it fails, and paths that fail in the same way are blamed on as
@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from statistics import median
 from typing import Final, NamedTuple
 
+from orch_model.network.addressing import data_path_ports
 from orch_model.status.diagnosis import Diagnosis, diagnosis
 from orch_model.status.examination import Examination
 from orch_proto.node_pb2 import ExaminedNode, PeerProbe
@@ -21,6 +23,10 @@ _CLOCK_MS: Final = 1000
 _MAX_LISTED_PATHS: Final = 4
 #: The path MTU that nodes report when only the smallest ping gets a reply.
 _SMALL_PING_BYTES: Final = 96
+#: The subjects of the findings which show that traffic does not flow.
+_BLOCKED_SUBJECTS: Final = frozenset(
+    ("path", "overlay", "encryption", "size", "offload", "ports", "unreachable-ports", "proxy", "egress")
+)
 #: The host names at the two ends of a network path.
 NodePair = frozenset[str]
 #: Builds the finding for all paths that fail in one particular way, given the nodes to blame.
@@ -29,18 +35,30 @@ _Failure = Callable[[Examination, tuple[str, ...], Mapping[NodePair, PeerProbe]]
 
 def diagnose(examination: Examination) -> list[Diagnosis]:
     """Evaluates a network test, and returns all findings, with problems before informational notes."""
-    forwarding, quoted = _forwarding(examination)
     found = [
         *_unreachable_nodes(examination),
         *_refused(examination),
         *_broken_paths(examination),
         *_small_mtus(examination),
         *_closed_ports(examination),
-        *forwarding,
+        *_unreachable_client_ports(examination),
         *_clocks(examination),
-        *_local_findings(examination, quoted),
+        *_local_findings(examination),
     ]
     return sorted(found, key=lambda finding: finding.is_note)
+
+
+def blocked_traffic(examination: Examination) -> list[Diagnosis]:
+    """Returns the findings of a network check that belong in `orch status`: those which show that traffic is blocked.
+
+    Nodes that have not taken part are no finding, because the status has other rules for nodes that are down. A
+    finding's key stays the same while the same nodes are affected.
+    """
+    found = [*_broken_paths(examination), *_unreachable_client_ports(examination)]
+    # Findings are not merged across nodes, so that repairing one node does not turn the rest into a new problem.
+    found += [each.about((examination.name(node_id),)) for node_id, each in _complaints(examination)]
+    blocked = {each.key: each for each in found if each.subject in _BLOCKED_SUBJECTS and not each.is_note}
+    return list(blocked.values())
 
 
 # ---- single nodes ----------------------------------------------------------------------------------------------------
@@ -96,44 +114,53 @@ class _Complaint(NamedTuple):
     what: str
     why: str
     advice: str
+    command: str
     is_note: bool
 
+    def about(self, names: tuple[str, ...]) -> Diagnosis:
+        """Returns this complaint as a finding about the nodes with the given names."""
+        found = diagnosis(self.subject, names, self.what, self.why, self.advice, is_note=self.is_note)
+        return replace(found, command=self.command)
 
-def _local_findings(examination: Examination, quoted: Collection[str]) -> list[Diagnosis]:
-    """Returns the findings that nodes report about themselves, with identical findings merged across nodes.
 
-    Findings whose text is in `quoted` are left out, because another finding already includes them.
-    """
-    reporters: dict[_Complaint, list[str]] = {}
-    for node_id, result in (*examination.opened.items(), *examination.probed.items()):
-        for each in result.findings:
-            if each.what not in quoted:
-                complaint = _Complaint(each.subject, each.what, each.why, each.advice, each.note)
-                reporters.setdefault(complaint, []).append(examination.name(node_id))
+def _complaints(examination: Examination) -> list[tuple[str, _Complaint]]:
+    """Returns each finding that a node has reported about itself, with the node's ID."""
     return [
-        diagnosis(each.subject, tuple(sorted(names)), each.what, each.why, each.advice, is_note=each.is_note)
-        for each, names in reporters.items()
+        (node_id, _Complaint(each.subject, each.what, each.why, each.advice, each.command, each.note))
+        for node_id, result in (*examination.opened.items(), *examination.probed.items())
+        for each in result.findings
     ]
 
 
-def _forwarding(examination: Examination) -> tuple[list[Diagnosis], set[str]]:
-    """Returns findings for nodes that drop outbound task traffic, and the firewall notes quoted in those findings."""
-    found = []
-    quoted: set[str] = set()
+def _local_findings(examination: Examination) -> list[Diagnosis]:
+    """Returns the findings that nodes report about themselves, with identical findings merged across nodes."""
+    reporters: dict[_Complaint, list[str]] = {}
+    for node_id, complaint in _complaints(examination):
+        reporters.setdefault(complaint, []).append(examination.name(node_id))
+    return [complaint.about(tuple(sorted(names))) for complaint, names in reporters.items()]
+
+
+def _unreachable_client_ports(examination: Examination) -> list[Diagnosis]:
+    """Returns a finding for each node whose routes or published ports work on its host, but not from other nodes."""
     eligible = examination.in_overlay()
-    for node_id, result in examination.probed.items():
-        reached = [probe for probe in result.probes if probe.answers_ping]
-        forwards_nothing = bool(reached) and not any(probe.forwarded for probe in reached)
-        if node_id not in eligible or not forwards_nothing:
-            continue
-        notes = [each for each in examination.opened[node_id].findings if each.subject == "firewall"]
-        quoted |= {note.what for note in notes}
-        why = "; ".join(note.what for note in notes) or "the node drops forwarded packets"
-        advice = "allow forwarding from and to the interfaces orn-* in its firewall"
-        found.append(
-            diagnosis("firewall", (examination.name(node_id),), "its tasks cannot reach external hosts", why, advice)
+    ports: dict[str, set[int]] = {}
+    callers: dict[str, list[str]] = {}
+    for source, target, probe in examination.probes():
+        # If no packet gets through at all, that has a finding of its own.
+        if probe.blocked_ports and target in eligible and _first_failure(probe) is not _no_connectivity:
+            ports.setdefault(target, set()).update(probe.blocked_ports)
+            callers.setdefault(target, []).append(examination.name(source))
+    return [
+        diagnosis(
+            "unreachable-ports",
+            (examination.name(target),),
+            f"cannot be reached on {', '.join(f'{port}/tcp' for port in sorted(ports[target]))}",
+            f"probes on the host itself get an answer, but those from {_join_names(sorted(names))} do not: a firewall "
+            "in front of the host, or a rule for its network interface, blocks them",
+            "open these ports in your provider's firewall; if only some clients may connect, admit the other nodes too",
         )
-    return found, quoted
+        for target, names in callers.items()
+    ]
 
 
 def _clocks(examination: Examination) -> list[Diagnosis]:
@@ -184,6 +211,8 @@ def _broken_paths(examination: Examination) -> list[Diagnosis]:
         path = frozenset((examination.name(source), examination.name(target)))
         tried.add(path)
         failure = _first_failure(probe)
+        if failure is _no_encryption and not examination.opened[target].can_encrypt:
+            continue
         if failure:
             failing.setdefault(failure, {})[path] = probe
     return [failure(examination, _culprits(paths, tried), paths) for failure, paths in failing.items()]
@@ -198,7 +227,9 @@ def _first_failure(probe: PeerProbe) -> _Failure | None:
         return _no_overlay if probe.answers_ping else _no_connectivity
     if not probe.overlay_full:
         return _too_large
-    return None if probe.overlay_stream else _no_stream
+    if not probe.overlay_stream:
+        return _no_stream
+    return _no_encryption if probe.encrypted_overlay_fails else None
 
 
 def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple[str, ...]:
@@ -228,24 +259,60 @@ def _between(paths: Collection[NodePair], culprits: Sequence[str]) -> str:
 def _no_connectivity(
     examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]
 ) -> Diagnosis:
-    del examination
-    return diagnosis(
+    addresses = [node.data_path_address for node in examination.nodes if examination.name(node.node_id) in culprits]
+    found = diagnosis(
         "path",
         culprits,
-        f"no packet gets through {_between(paths, culprits)}",
-        "the data-path addresses respond to neither ping nor UDP",
-        "check cables, routes and firewalls; orch node inspect shows the addresses",
+        f"tasks cannot reach each other {_between(paths, culprits)}",
+        f"the data-path addresses ({', '.join(addresses)}) answer neither ping nor the overlay's UDP packets",
+        f"check the routes between these addresses, and open {examination.data_path_port}/udp between all nodes, "
+        "also in your provider's firewall",
     )
+    return _with_host_firewalls(examination, found)
 
 
 def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Diagnosis:
     port = examination.data_path_port
-    return diagnosis(
+    found = diagnosis(
         "overlay",
         culprits,
         f"tasks cannot reach each other {_between(paths, culprits)}",
         f"ping works but the overlay does not: something drops VXLAN on UDP port {port}",
-        f"open {port}/udp between all nodes; if it is taken (as on VMware), use orch cluster update --data-path-port",
+        f"open {port}/udp between all nodes, also in your provider's firewall; if the port is taken (as on VMware), "
+        "use `orch cluster update --data-path-port`",
+    )
+    return _with_host_firewalls(examination, found)
+
+
+def _no_encryption(
+    examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]
+) -> Diagnosis:
+    _, port = data_path_ports(examination.data_path_port)
+    found = diagnosis(
+        "encryption",
+        culprits,
+        f"tasks on encrypted networks cannot reach each other {_between(paths, culprits)}",
+        f"the plain overlay works but the encrypted one does not: something drops WireGuard on UDP port {port}",
+        f"open {port}/udp between all nodes, also in your provider's firewall",
+    )
+    return _with_host_firewalls(examination, found)
+
+
+def _with_host_firewalls(examination: Examination, found: Diagnosis) -> Diagnosis:
+    """Adds to the finding about a blocked path the firewall chains of its nodes that may drop its packets."""
+    chains = {
+        examination.name(node_id): result.dropping_chains
+        for node_id, result in examination.probed.items()
+        if result.dropping_chains and examination.name(node_id) in found.names
+    }
+    if not chains:
+        return found
+    named = [f"{' or '.join(chains[name])} on {name}" for name in sorted(chains)[:_MAX_LISTED_PATHS]]
+    return replace(
+        found,
+        cause=f"{found.cause}; it may be the firewall's {', or '.join(named)}",
+        advice=f"let orch admit the other nodes on {_join_names(sorted(chains))}, or else {found.advice}",
+        command="orch node firewall --apply",
     )
 
 

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.daemon.options import DaemonOptions
-from orch_agent.doctor.network_check import NetworkDoctor
+from orch_agent.doctor.network_check import NetworkDoctor, NodeView
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.firewall.ports import service_ports
 from orch_agent.host.membership import NodeMembership
 from orch_agent.ingress.installation import find_haproxy, refuse_rootless
 from orch_agent.ingress.process import HaproxyOptions, HaproxyProcess
@@ -16,7 +17,6 @@ from orch_agent.ingress.service import Ingress
 from orch_agent.ingress.traffic import TrafficCounter
 from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
-from orch_agent.network.firewall_monitor import FirewallMonitor
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import PacketLink
 from orch_agent.worker.in_use import InUse
@@ -72,17 +72,20 @@ class NodeNetwork:
             self.sync.routes,
         )
         self.sync.confirmations.on_flushed = self.ingress.apply
-        self.firewall = FirewallMonitor(self.sync.published)
         self.traffic = TrafficCounter(self.ingress, assigned)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
         self.data_path = DataPath(local_node, self.sync.peers, self.sync.set_local_node, fetch_key)
-        self.doctor: NetworkDoctor = NetworkDoctor(
-            link,
-            lambda: self.data_path.local_node,
-            assigned,
-            in_use.attached_tasks,
-            options.namespaces_dir,
+        routes = self.sync.routes
+        node = NodeView(
+            local_node=lambda: self.data_path.local_node,
+            assigned=assigned,
+            attached=in_use.attached_tasks,
+            ports=lambda: service_ports(
+                self.sync.published(), assigned().services, serves_routes=self.ingress.is_serving
+            ),
+            haproxy_user_id=lambda: routes.haproxy_user_id if any(routes.addresses.values()) else 0,
         )
+        self.doctor: NetworkDoctor = NetworkDoctor(link, node, options.namespaces_dir)
 
     async def connected(self) -> None:
         """Sends the node's desired network state to the network process. Called each time the agent connects to it.

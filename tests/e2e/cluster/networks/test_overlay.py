@@ -454,7 +454,7 @@ def test_the_doctor_locates_faults(three: Playground) -> None:
         for namespace in three.node_layout(3).run_dir.glob("**/netns/task-*"):
             subprocess.run(["nsenter", f"--net={namespace}", "--", "nft", "delete table ip fault"], check=True)
     names = {node.number: node.hostname for node in three.nodes}
-    assert found == {"names": [names[3]], "port": [names[2], names[3]], "firewall": [names[2]], "overlay": [names[3]]}
+    assert found == {"names": [names[3]], "port": [names[2], names[3]], "egress": [names[2]], "overlay": [names[3]]}
     three.partition(f"{names[2]}|{names[3]}")
     try:
         assert doctor_findings(three) == {"path": [names[2], names[3]]}

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from ipaddress import IPv4Address
 
 import pytest
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.doctor import plan
-from orch_agent.doctor.local_checks import check_mtus, check_network_process, resolver_findings
+from orch_agent.doctor.local_checks import check_mtus, network_process_notes, resolver_findings
 from orch_agent.network.desired_state import LocalNode
-from orch_proto.node_pb2 import ExaminedNode
 from orch_proto.objects_pb2 import Network
 
 
@@ -29,12 +29,13 @@ def test_every_node_probes_and_is_probed(count: int) -> None:
     assert len(seen) == count
 
 
-def test_addresses_are_unique_and_in_the_subnet() -> None:
+@pytest.mark.parametrize("overlay", [plan.PLAIN, plan.ENCRYPTED])
+def test_addresses_are_unique_and_in_the_subnet(overlay: plan.Overlay) -> None:
     """Every node has its own address, even in the largest cluster."""
-    addresses = {plan.address_of(position) for position in range(plan.MAX_NODES)}
+    addresses = {IPv4Address(overlay.address_of(position)) for position in range(plan.MAX_NODES)}
     assert len(addresses) == plan.MAX_NODES
-    assert not addresses & {plan.GATEWAY, plan.VIRTUAL_ADDRESS, plan.SUBNET.broadcast_address}
-    assert all(address in plan.SUBNET for address in addresses)
+    assert not addresses & {overlay.subnet[1], overlay.subnet[2], overlay.subnet.broadcast_address}
+    assert all(address in overlay.subnet for address in addresses)
 
 
 def test_unresponsive_name_servers() -> None:
@@ -48,23 +49,10 @@ def test_unresponsive_name_servers() -> None:
     assert "192.0.2.1 and 192.0.2.2" in every.why
 
 
-def test_blocked_encrypted_traffic_is_reported() -> None:
-    """A responsive node is reported with the port to open. A node that is down is not reported."""
-    nodes = [
-        ExaminedNode(hostname="b", data_path_address="192.0.2.2", answers=True),
-        ExaminedNode(hostname="c", data_path_address="192.0.2.3", answers=False),
-    ]
-    status = {"notes": {"firewall": [["chain x drops", "add a rule"]]}, "silent_nodes": ["192.0.2.2", "192.0.2.3"]}
-    note, problem = check_network_process(status, nodes, 5789)
-    assert (note.subject, note.what, note.why, note.note) == ("firewall", "chain x drops", "add a rule", True)
-    assert problem.what == "its tasks cannot reach tasks on b over encrypted networks"
-    assert (problem.advice, problem.note) == ("open 5790/udp between all nodes", False)
-
-
 def test_notes_may_contain_colons() -> None:
     """A note that contains an IPv6 address is reported intact."""
-    status = {"notes": {"network": [["VIP fd00::2 is full", "too many endpoints"]]}, "silent_nodes": []}
-    (note,) = check_network_process(status, [], 4789)
+    status = {"notes": {"network": [["VIP fd00::2 is full", "too many endpoints"]]}}
+    (note,) = network_process_notes(status)
     assert (note.subject, note.what, note.why) == ("network", "VIP fd00::2 is full", "too many endpoints")
 
 

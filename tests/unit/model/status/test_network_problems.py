@@ -6,7 +6,7 @@ from itertools import permutations
 
 from orch import Examination
 from orch_model.status.diagnosis import Diagnosis, subnet_clashes
-from orch_model.status.network_problems import diagnose
+from orch_model.status.network_problems import blocked_traffic, diagnose
 from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
 from orch_proto.objects_pb2 import Network, Node
 
@@ -29,7 +29,6 @@ def healthy(names: tuple[str, ...] = NAMES) -> Examination:
             overlay_small=True,
             overlay_full=True,
             overlay_stream=True,
-            forwarded=True,
         )
     return created
 
@@ -113,7 +112,7 @@ def test_filtered_pings_are_harmless() -> None:
     examination = healthy()
     for source, target in permutations(NAMES, 2):
         found = probe(examination, source, target)
-        found.answers_ping, found.path_mtu_bytes, found.forwarded = False, 0, False
+        found.answers_ping, found.path_mtu_bytes = False, 0
     assert diagnose(examination) == []
 
 
@@ -137,17 +136,55 @@ def test_identical_errors_are_merged() -> None:
     assert only(examination).names == NAMES
 
 
-def test_a_firewall_is_a_note_until_it_does_harm() -> None:
-    """A dropping firewall chain is a note, unless it explains why tasks cannot reach external hosts."""
-    examination = healthy()
-    examination.opened["a"].findings.append(
-        NodeFinding(subject="firewall", what="chain f drops", why="by policy", note=True)
-    )
-    assert only(examination).is_note
-    for found in examination.probed["a"].probes:
-        found.forwarded = False
+def test_a_blocked_overlay_names_the_firewalls_of_its_nodes() -> None:
+    """The finding names the chains that may drop the packets, and the command that admits the other nodes."""
+    examination = healthy(("a", "b"))
+    for source, target in permutations("ab"):
+        probe(examination, source, target).overlay_small = False
+    examination.probed["b"].dropping_chains.append("chain INPUT of table ip filter")
     finding = only(examination)
-    assert (finding.names, finding.cause, finding.is_note) == (("a",), "chain f drops", False)
+    assert "chain INPUT of table ip filter on b" in finding.cause
+    assert finding.command == "orch node firewall --apply"
+
+
+def test_the_encrypted_overlay_counts_only_between_nodes_that_can_encrypt() -> None:
+    """A node without WireGuard cannot answer on the encrypted network, which does not mean that a port is closed."""
+    examination = healthy(("a", "b"))
+    probe(examination, "a", "b").encrypted_overlay_fails = True
+    assert diagnose(examination) == []
+    examination.opened["b"].can_encrypt = True
+    assert only(examination).subject == "encryption"
+    assert "4790/udp" in only(examination).advice
+
+
+def test_ports_that_only_other_nodes_cannot_reach_are_blamed_on_their_node() -> None:
+    """A firewall in front of a host is reported once, for that host, with all of its ports."""
+    examination = healthy()
+    for source in "abc":
+        probe(examination, source, "d").blocked_ports.extend([443, 80])
+    finding = only(examination)
+    assert (finding.subject, finding.names) == ("unreachable-ports", ("d",))
+    assert "80/tcp, 443/tcp" in finding.summary
+
+
+def test_status_gets_only_blocked_traffic_and_one_problem_for_each_node() -> None:
+    """Status leaves out notes and name servers, and does not merge what two nodes say about themselves."""
+    examination = healthy()
+    examination.opened["a"].findings.add(subject="resolver", what="cannot resolve")
+    examination.opened["a"].findings.add(subject="firewall", what="rules were deleted", note=True)
+    for name in "ab":
+        examination.opened[name].findings.append(NodeFinding(subject="ports", what="is closed", command="open it"))
+    found = blocked_traffic(examination)
+    assert [(each.key, each.command) for each in found] == [("node/a/ports", "open it"), ("node/b/ports", "open it")]
+
+
+def test_a_node_that_leaves_a_check_early_blocks_nothing() -> None:
+    """A node that restarts during a check does not answer the others, which says nothing about the network."""
+    examination = healthy()
+    del examination.probed["d"]
+    for source in "abc":
+        probe(examination, source, "d").CopyFrom(PeerProbe(node_id="d", answers_ping=True, blocked_ports=[443]))
+    assert blocked_traffic(examination) == []
 
 
 def test_identical_problems_are_merged() -> None:

@@ -1,0 +1,250 @@
+"""Probes the paths through the node's own host: from clients to its ports, from HAProxy to routers, and out of tasks.
+
+Only packets decide whether a path works. The host's firewall rules are read after a probe has failed, to name the
+chains that may have dropped it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from orch_agent.doctor import probe_host
+from orch_agent.doctor.handshakes import Answer, Target, reaches_router, tcp_handshakes
+from orch_agent.doctor.namespaces import run_inside
+from orch_agent.doctor.responder import PORT, Responder, listening_sockets
+from orch_agent.firewall.commands import opening_commands
+from orch_agent.firewall.ports import IncomingPort
+from orch_agent.network import probe_packets
+from orch_kernel import KernelError
+from orch_kernel.process import create_files_as
+from orch_network.addresses import IPV4, IPV6, Family, format_address
+from orch_network.datapath.rules.ruleset import cidr
+from orch_network.datapath.uplink import UPLINK_POOLS, Uplink
+from orch_network.host.firewall import dropping_chains
+from orch_network.kernel.nftables import Hook, Nftables
+from orch_proto.node_pb2 import NodeFinding
+
+#: The kernel repeats a lost SYN after one second, so this allows for two.
+_TIMEOUT_S: Final = 1.5
+#: A service can publish thousands of ports, which a firewall usually treats alike. So only some are probed.
+_PORTS_PER_SERVICE: Final = 4
+_MAX_PORTS: Final = {"tcp": 64, "udp": 3}
+_APPLY: Final = "orch node firewall --apply"
+
+
+@dataclass(frozen=True, slots=True)
+class PortResults:
+    """Which of a node's ports have answered the probe host. A port is in no list if the result says nothing."""
+
+    open: list[IncomingPort] = field(default_factory=list)
+    #: The ports that the host keeps clients from.
+    closed: list[IncomingPort] = field(default_factory=list)
+
+
+def chains_that_drop(family: Family, *hooks: Hook) -> list[str]:
+    """Returns the names of the chains of the host's firewall that may drop packets at the given hooks."""
+    with suppress(KernelError), closing(Nftables()) as nftables:
+        return list(
+            dict.fromkeys(name for hook in hooks for name in dropping_chains(nftables.for_family(family), hook))
+        )
+    return []
+
+
+async def _firewall_cause(family: Family, *hooks: Hook) -> str:
+    chains = await asyncio.to_thread(chains_that_drop, family, *hooks)
+    if chains:
+        return f"the host's firewall blocks them, probably in {' or '.join(chains)}"
+    return (
+        "the host drops or diverts them, although no firewall chain seems to: see its NAT rules, routes and tc filters"
+    )
+
+
+# ---- from clients to the node's ports --------------------------------------------------------------------------------
+
+
+def choose_ports(ports: Iterable[IncomingPort]) -> list[IncomingPort]:
+    """Returns the TCP and UDP ports that one check probes: the first few of each service, up to a limit."""
+    chosen: list[IncomingPort] = []
+    by_service: Counter[tuple[str, str]] = Counter()
+    by_protocol: Counter[str] = Counter()
+    for port in ports:
+        by_service[port.service_id, port.protocol] += 1
+        if by_service[port.service_id, port.protocol] > _PORTS_PER_SERVICE:
+            continue
+        by_protocol[port.protocol] += 1
+        if by_protocol[port.protocol] <= _MAX_PORTS.get(port.protocol, 0):
+            chosen.append(port)
+    return chosen
+
+
+async def probe_ports(
+    outside: Path, targets: dict[IncomingPort, Target], local_services: Collection[str]
+) -> PortResults:
+    """Probes a node's ports from the probe host.
+
+    A published TCP port that does not accept may simply have no program behind it. So it is probed from the node too,
+    whose packets pass neither the input nor the forward chains, and the answers are compared.
+
+    Args:
+        outside: the probe host's network namespace.
+        targets: the address at which to probe each port.
+        local_services: the IDs of the services whose published ports lead to a task on this node.
+    """
+    tcp = {port: target for port, target in targets.items() if port.protocol == "tcp"}
+    udp = {port: target for port, target in targets.items() if port.protocol == "udp"}
+    from_outside, *forwarded = await asyncio.gather(
+        run_inside(outside, partial(tcp_handshakes, set(tcp.values()), _TIMEOUT_S)),
+        *(run_inside(outside, partial(reaches_router, target)) for target in udp.values()),
+    )
+    doubtful = {target for port, target in tcp.items() if port.is_forwarded and from_outside[target] != Answer.ACCEPTED}
+    from_node = await asyncio.to_thread(tcp_handshakes, doubtful, _TIMEOUT_S)
+    results = PortResults(closed=[port for port, arrived in zip(udp, forwarded, strict=True) if not arrived])
+    for port, target in tcp.items():
+        if from_outside[target] == Answer.ACCEPTED:
+            results.open.append(port)
+        elif is_closed(port, from_outside[target], from_node.get(target), is_local=port.service_id in local_services):
+            results.closed.append(port)
+    return results
+
+
+def is_closed(port: IncomingPort, from_outside: Answer, from_node: Answer | None, *, is_local: bool) -> bool:
+    """Returns whether the host is to blame for a TCP port that has not accepted the probe host's handshake.
+
+    Args:
+        port: the port.
+        from_outside: the answer that the probe host got.
+        from_node: the answer that the node itself got, or None if the node listens on the port and so was not asked.
+        is_local: whether the port leads to a task on this node. Otherwise silence may be another node's fault.
+    """
+    if not port.is_forwarded or from_node == Answer.ACCEPTED:
+        return True
+    return from_outside == Answer.NONE and (from_node == Answer.REFUSED or is_local)
+
+
+async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -> list[NodeFinding]:
+    """Returns the finding that clients cannot reach these ports, with the commands that open them, if there are any."""
+    if not closed:
+        return []
+    hooks = sorted({Hook.FORWARD if port.is_forwarded else Hook.INPUT for port in closed})
+    listed = ", ".join(f"{port.port}/{port.protocol} ({port.purpose})" for port in closed)
+    commands = await asyncio.to_thread(opening_commands, closed)
+    if commands:
+        advice = f"on that host, run `{' && '.join(commands)}`, or let orch open all its ports"
+    else:
+        advice = "allow these ports on that host"
+    advice += f"; if only some clients may connect, admit the probes from {probe_host.ADDRESSES[IPV4]} too"
+    return [
+        NodeFinding(
+            subject="ports",
+            what=f"does not admit clients to {listed}",
+            why=await _firewall_cause(family, *hooks),
+            advice=advice,
+            command=_APPLY if commands else "",
+        )
+    ]
+
+
+# ---- from HAProxy to the routers -------------------------------------------------------------------------------------
+
+
+async def probe_router(router: Path, haproxy_user_id: int) -> list[NodeFinding]:
+    """Connects to a router as HAProxy does, with the same user and address, and returns a finding if that fails.
+
+    Args:
+        router: the network namespace of the temporary network's router.
+        haproxy_user_id: the UID of HAProxy's user.
+    """
+
+    def listen() -> socket.socket:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.connect((probe_host.ADDRESSES[IPV4], PORT))  # sends nothing, but selects an address of the uplink
+            uplink = Uplink.with_address(socket.inet_aton(sock.getsockname()[0]))
+        return socket.create_server((format_address(uplink.route_address(IPV4)), PORT))
+
+    def connect(target: Target) -> Answer:
+        create_files_as(haproxy_user_id)  # The firewall takes the owner of a socket for its user.
+        return tcp_handshakes([target], _TIMEOUT_S)[target]
+
+    with await run_inside(router, listen) as server:
+        # `run_inside` discards its thread, and with it the changed user.
+        answer = await run_inside(Path("/proc/self/ns/net"), partial(connect, server.getsockname()))
+    if answer == Answer.ACCEPTED:
+        return []
+    return [
+        NodeFinding(
+            subject="proxy",
+            what="cannot serve routes, because its proxy's connections to tasks fail",
+            why=await _firewall_cause(IPV4, Hook.OUTPUT, Hook.INPUT),
+            advice=f"allow that host to connect to {cidr(UPLINK_POOLS[IPV4])}, the addresses of its own networks",
+            command="orch node firewall",
+        )
+    ]
+
+
+# ---- out of tasks ----------------------------------------------------------------------------------------------------
+
+
+async def probe_egress(task: Path, outside: Path, families: Iterable[Family]) -> list[str]:
+    """Sends packets from a task to the probe host, and returns the kinds that get no answer, such as "IPv4 UDP".
+
+    Args:
+        task: the network namespace of the placeholder task.
+        outside: the probe host's network namespace.
+        families: the address families that both have.
+    """
+
+    async def fails(family: Family, protocol: str) -> str:
+        address = probe_host.ADDRESSES[family]
+        works = await run_inside(task, partial(_tcp_works if protocol == "TCP" else _udp_works, address))
+        return "" if works else f"{family.name} {protocol}"
+
+    families = list(families)
+    sockets = await run_inside(outside, partial(listening_sockets, with_ipv6=IPV6 in families))
+    with closing(await Responder.start(*sockets)):
+        failed = await asyncio.gather(*(fails(family, protocol) for family in families for protocol in ("TCP", "UDP")))
+    return list(filter(None, failed))
+
+
+def _tcp_works(address: str) -> bool:
+    return tcp_handshakes([(address, PORT)], _TIMEOUT_S)[address, PORT] == Answer.ACCEPTED
+
+
+def _udp_works(address: str) -> bool:
+    return bool(probe_packets.echo([probe_packets.Packet(address, probe_packets.SMALL_BYTES)], PORT, _TIMEOUT_S))
+
+
+async def egress_findings(failed: Sequence[str], *, reaches_other_nodes: bool | None) -> list[NodeFinding]:
+    """Returns the finding that the node's tasks cannot connect out, if the probes show that.
+
+    Args:
+        failed: the result of `probe_egress`.
+        reaches_other_nodes: whether a task reaches the other nodes that its host reaches. None if that is unknown.
+    """
+    # The other nodes are behind a real interface, so they count for more than the probe host: a firewall may well
+    # forward only to that interface. They are probed only over TCP, so a failure of UDP alone remains a problem.
+    if reaches_other_nodes and f"{IPV4.name} TCP" in failed:
+        return []
+    if failed:
+        what = f"blocks the outgoing connections of its tasks ({', '.join(failed)})"
+    elif reaches_other_nodes is False:
+        what = "blocks the outgoing connections of its tasks, at least to the hosts of other nodes"
+    else:
+        return []
+    family = IPV6 if failed and failed[0].startswith(IPV6.name) else IPV4
+    return [
+        NodeFinding(
+            subject="egress",
+            what=what,
+            why=await _firewall_cause(family, Hook.FORWARD),
+            advice=f"let that host forward packets from {cidr(UPLINK_POOLS[family])}, and their replies",
+            command="orch node firewall",
+        )
+    ]

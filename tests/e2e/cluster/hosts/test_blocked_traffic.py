@@ -1,0 +1,116 @@
+"""The network check finds blocked traffic by sending packets, whatever it is that blocks them.
+
+The tests run the check through `orch doctor network`, which answers at once. `orch status` shows the same findings.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.cluster.playground_driver import Playground, unique_subnet, wait_for
+from support.cluster.shared_playgrounds import build_test_image, running_playground
+
+pytestmark = pytest.mark.slow
+
+#: The servers print a line for each client. Nothing listens behind port 8081.
+STACK = """
+services:
+  web:
+    image: test:1
+    command: [sh, -c, 'nc -ll -p 80 -e sh -c "echo client >/proc/1/fd/1"']
+    ports: ["8080:80", "8081:81", "5353:53/udp"]
+    stop_signal: KILL
+    deploy: {placement: {constraints: [node.hostname == node-1]}}
+    x-orch: {routes: [{host: web.test, port: 80}]}
+"""
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
+    """A manager that runs a service with a route and published ports, and a worker."""
+    playground = Playground(f"blocked-{os.getpid()}", unique_subnet(1), tmp_path_factory.mktemp("blocked"), workers=1)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.deploy("shop", STACK)
+        yield playground
+
+
+def findings(pair: Playground) -> dict[str, dict[str, Any]]:
+    """Returns the problems that the network check finds between the hosts, as {"SUBJECT on NODES": finding}."""
+    report = json.loads(pair.orch("doctor", "network", "--format", "json", ok=False).stdout)
+    problems = (
+        each for each in report["findings"] if not each["note"] and each["subject"] not in ("resolver", "routes")
+    )
+    return {f"{each['subject']} on {' '.join(each['nodes'])}": each for each in problems}
+
+
+@contextmanager
+def rule(pair: Playground, chain: str, text: str) -> Iterator[None]:
+    """Adds a rule to node 1 for the duration of the block, in a table of its own with the given base chain."""
+    family = "netdev" if "ingress" in chain else "inet"
+    pair.run_on(1, "nft", f"table {family} fault {{ chain guard {{ type {chain}; {text}; }}; }}")
+    try:
+        yield
+    finally:
+        pair.run_on(1, "nft", f"delete table {family} fault")
+
+
+def test_a_healthy_cluster_has_no_findings_and_its_programs_see_no_probe(pair: Playground) -> None:
+    """A port without a program behind it is not blamed on the firewall, and no probe completes its connection."""
+    assert findings(pair) == {}
+    pair.run_on(2, "bash", "-c", f"read -t 5 </dev/tcp/{pair.node.address}/8080 || true")
+    wait_for(lambda: "client" in pair.output("shop_web"), "the server to print its real client")
+    assert pair.output("shop_web").count("client") == 1
+
+
+INPUT, FORWARD, OUTPUT = (f"filter hook {hook} priority 0" for hook in ("input", "forward", "output"))
+
+
+@pytest.mark.parametrize(
+    ("chain", "text", "subject", "named"),
+    [
+        (INPUT, "tcp dport 443 drop", "ports", "443/tcp"),
+        (OUTPUT, "tcp sport 80 drop", "ports", "80/tcp"),
+        (FORWARD, "tcp dport 8080 reject with tcp reset", "ports", "8080/tcp (shop_web)"),
+        (FORWARD, "udp dport 5353 reject with icmpx admin-prohibited", "ports", "5353/udp"),
+        ("filter hook prerouting priority raw", "tcp sport 8080 drop", "ports", "8080/tcp"),
+        ("nat hook prerouting priority -150", "tcp dport 443 redirect to 9", "ports", "443/tcp"),
+        ("filter hook ingress device eth0 priority 0", "tcp dport 8080 drop", "unreachable-ports", "8080/tcp"),
+        (OUTPUT, "meta skuid != 0 ip daddr 169.254.0.0/16 reject with tcp reset", "proxy", "cannot serve routes"),
+        (FORWARD, "oifname eth0 ct direction original drop", "egress", "other nodes"),
+        (FORWARD, "iifname orn-* meta l4proto udp drop", "egress", "UDP"),
+    ],
+)
+def test_a_block_is_named(pair: Playground, chain: str, text: str, subject: str, named: str) -> None:
+    """Each way to block traffic gives one finding, which names the node and what does not work."""
+    with rule(pair, chain, text):
+        found = findings(pair)
+    assert found.keys() == {f"{subject} on node-1"}
+    assert named in json.dumps(found)
+
+
+def test_a_blocked_overlay_names_the_chain(pair: Playground) -> None:
+    """The finding names both ends of the path, the port, and the chain that may drop its packets."""
+    with rule(pair, INPUT, "udp dport 4789 drop"):
+        found = findings(pair)
+    assert found.keys() == {"overlay on node-1 node-2"}
+    assert "4789" in json.dumps(found)
+    assert "chain guard of table inet fault on node-1" in json.dumps(found)
+
+
+def test_policy_routing_does_not_divert_the_probes(pair: Playground) -> None:
+    """A host that routes by source address, as clouds do for a second interface, raises no false alarm."""
+    routing = f"rule add from {pair.node.address} lookup 7 priority 7"
+    pair.run_on(1, "ip", "route", "add", "default", "dev", "eth0", "table", "7")
+    pair.run_on(1, "ip", *routing.split())
+    try:
+        assert findings(pair) == {}
+    finally:
+        pair.run_on(1, "ip", "rule", "del", "priority", "7")
