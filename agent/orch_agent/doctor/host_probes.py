@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,7 +21,7 @@ from orch_agent.doctor.handshakes import Answer, Target, reaches_router, tcp_han
 from orch_agent.doctor.namespaces import run_inside
 from orch_agent.doctor.responder import PORT, Responder, listening_sockets
 from orch_agent.firewall.commands import opening_commands
-from orch_agent.firewall.ports import IncomingPort
+from orch_agent.firewall.ports import ROUTE_PORTS, IncomingPort
 from orch_agent.network import probe_packets
 from orch_kernel import KernelError
 from orch_kernel.process import create_files_as
@@ -86,12 +86,9 @@ def choose_ports(ports: Iterable[IncomingPort]) -> list[IncomingPort]:
 
 
 async def probe_ports(
-    outside: Path, targets: dict[IncomingPort, Target], local_services: Collection[str]
+    outside: Path, targets: Mapping[IncomingPort, Target], local_services: Collection[str]
 ) -> PortResults:
     """Probes a node's ports from the probe host.
-
-    A published TCP port that does not accept may simply have no program behind it. So it is probed from the node too,
-    whose packets pass neither the input nor the forward chains, and the answers are compared.
 
     Args:
         outside: the probe host's network namespace.
@@ -100,33 +97,38 @@ async def probe_ports(
     """
     tcp = {port: target for port, target in targets.items() if port.protocol == "tcp"}
     udp = {port: target for port, target in targets.items() if port.protocol == "udp"}
-    from_outside, *forwarded = await asyncio.gather(
-        run_inside(outside, partial(tcp_handshakes, set(tcp.values()), _TIMEOUT_S)),
-        *(run_inside(outside, partial(reaches_router, target)) for target in udp.values()),
-    )
-    doubtful = {target for port, target in tcp.items() if port.is_forwarded and from_outside[target] != Answer.ACCEPTED}
-    from_node = await asyncio.to_thread(tcp_handshakes, doubtful, _TIMEOUT_S)
-    results = PortResults(closed=[port for port, arrived in zip(udp, forwarded, strict=True) if not arrived])
-    for port, target in tcp.items():
-        if from_outside[target] == Answer.ACCEPTED:
-            results.open.append(port)
-        elif is_closed(port, from_outside[target], from_node.get(target), is_local=port.service_id in local_services):
-            results.closed.append(port)
+    datagrams = asyncio.gather(*(run_inside(outside, partial(reaches_router, target)) for target in udp.values()))
+    results, arrived = await asyncio.gather(_probe_tcp_ports(outside, tcp, local_services), datagrams)
+    results.closed.extend(port for port, has_arrived in zip(udp, arrived, strict=True) if not has_arrived)
     return results
 
 
-def is_closed(port: IncomingPort, from_outside: Answer, from_node: Answer | None, *, is_local: bool) -> bool:
-    """Returns whether the host is to blame for a TCP port that has not accepted the probe host's handshake.
+async def _probe_tcp_ports(
+    outside: Path, targets: Mapping[IncomingPort, Target], local_services: Collection[str]
+) -> PortResults:
+    """Probes TCP ports from the probe host, and decides for each port that fails whether the host is to blame.
 
-    Args:
-        port: the port.
-        from_outside: the answer that the probe host got.
-        from_node: the answer that the node itself got, or None if the node listens on the port and so was not asked.
-        is_local: whether the port leads to a task on this node. Otherwise silence may be another node's fault.
+    A published port may simply have no program behind it. So the node probes it too, with packets that do not pass
+    the chains for clients, and the answers are compared.
     """
-    if not port.is_forwarded or from_node == Answer.ACCEPTED:
-        return True
-    return from_outside == Answer.NONE and (from_node == Answer.REFUSED or is_local)
+    from_outside = await run_inside(outside, partial(tcp_handshakes, set(targets.values()), _TIMEOUT_S))
+    failed = [target for target, answer in from_outside.items() if answer != Answer.ACCEPTED]
+    from_node = await asyncio.to_thread(tcp_handshakes, failed, _TIMEOUT_S)
+    # The program may have begun to listen between the two probes, which is likely during a deploy.
+    refused = [target for target in failed if from_outside[target] == Answer.REFUSED]
+    if refused:
+        from_outside |= await run_inside(outside, partial(tcp_handshakes, refused, _TIMEOUT_S))
+    results = PortResults()
+    for port, target in targets.items():
+        if from_outside[target] == Answer.ACCEPTED:
+            results.open.append(port)
+            continue
+        is_listening = port in ROUTE_PORTS or from_node[target] == Answer.ACCEPTED
+        # If neither probe is answered and the task is on another node, the fault may be there.
+        should_answer = from_node[target] == Answer.REFUSED or port.service_id in local_services
+        if is_listening or (should_answer and from_outside[target] == Answer.NONE):
+            results.closed.append(port)
+    return results
 
 
 async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -> list[NodeFinding]:
