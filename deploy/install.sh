@@ -38,6 +38,14 @@ fi
 machine="$(getconf LONG_BIT)-bit system on $(uname -m)"
 [[ $machine =~ ^64.*\ (x86_64|aarch64|riscv64)$ ]] ||
   fail "a node needs a 64-bit system on x86_64, aarch64 or riscv64, but this is a $machine"
+# An unfit host is refused, unless it has orch already or only gets a stage. Without Python, the check has to wait.
+check_host() {
+  local options=()
+  if [ -n "$stage" ] || [ -e /opt/orch/venv/bin/orchd ]; then options=(--upgrade); fi
+  "$1" -I common/orch_model/host_check.py "${options[@]}" || fail "this host cannot be a node, so orch was not installed"
+}
+first_python=$(command -v python3 || true)
+[ -z "$first_python" ] || check_host "$first_python"
 # The last installation kept a copy of the unit that it wrote.
 unit=$stage/etc/systemd/system/orchd.service original=$stage/opt/orch/share/orchd.service
 if [ -e "$unit" ] && [ -e "$original" ] && ! cmp -s "$unit" "$original" && ! cmp -s "$unit" deploy/orchd.service; then
@@ -54,6 +62,7 @@ install -D -m 755 deploy/uninstall.sh "$stage/opt/orch/uninstall.sh"
 bash deploy/prepare-host.sh --packages-only
 
 python=$(bash deploy/prepare-host.sh --print-python)
+[ -n "$first_python" ] || check_host "$python"
 venv=$stage/opt/orch/venv
 echo "Setting up $venv; this can take some minutes."
 install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/system"

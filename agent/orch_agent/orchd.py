@@ -20,12 +20,13 @@ from pathlib import Path
 from msgspec import structs
 
 from orch_agent.daemon import certificate_renewal
-from orch_agent.daemon.address_change import AddressTracker
-from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses
+from orch_agent.daemon.address_change import AddressTracker, completed_request, readdressed
+from orch_agent.daemon.addresses import AddressRequest, NodeAddresses, node_addresses, require_own_address
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import create_trust, initial_objects
 from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
+from orch_agent.daemon.join_check import CANNOT_JOIN, JoinCheck
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
 from orch_agent.daemon.manager_state import StateBackup, create_state, restore_state, uses_etcd
@@ -43,6 +44,7 @@ from orch_agent.rootless import RootlessError, outside
 from orch_agent.volumes.store import VolumeStore
 from orch_kernel.mounts import unmount
 from orch_model.access.certificate_roles import CertificateRole
+from orch_model.host_check import check_system, read_host_files
 from orch_model.ids import new_id
 from orch_network.errors import NetworkError
 from orch_network.kernel import libnftables
@@ -51,7 +53,7 @@ from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_rpc import servers
 from orch_rpc.abandoned_operations import free_abandoned_operations
-from orch_rpc.addresses import parse_address
+from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
@@ -154,13 +156,15 @@ class Orchd:
         """Creates a cluster with this node as its only manager.
 
         Raises:
-            FailedPrecondition: the node is already in a cluster, etcd cannot be used, or the manager exited.
+            FailedPrecondition: the node is already in a cluster, its host is unfit, etcd cannot be used, or the
+                manager exited.
             InvalidArgument: an address is not usable.
             Unavailable: the agent cannot connect to the manager.
         """
         async with self._membership_change:
             self._require_no_cluster("cannot create a cluster")
-            addresses = await self._addresses(request)
+            notes = self._check_host("cannot create a cluster")
+            addresses = await self._addresses("cannot create a cluster", request)
             if not self._options.is_rootless:
                 check_data_path_port(request.spec.network.data_path_port)
             membership = addresses.membership(new_id(), new_id())
@@ -178,6 +182,7 @@ class Orchd:
             node_id=membership.node_id,
             cluster_id=membership.cluster_id,
             worker_join_command=self._join_command(trust.worker_token, membership),
+            notes=filter(None, (*notes, addresses.explanation)),
         )
 
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
@@ -194,17 +199,20 @@ class Orchd:
         async with self._membership_change:
             if self._options.is_rootless:
                 raise FailedPrecondition(
-                    "cannot join a cluster",
+                    CANNOT_JOIN,
                     "this orchd runs without root, so other nodes cannot reach its network",
                     "run orchd as root to join, or create a single-node cluster with orch cluster init",
                 )
             remote = parse_address(request.remote_address, "the address of the cluster's manager")
             previous = self._member
             proof = await previous.identity_for_rejoining(remote, request.token) if previous is not None else None
-            if proof is None:
-                self._require_no_cluster("cannot join a cluster")
-            await self._addresses(request)  # Refuse a bad address before the cluster has a record of this node.
             _check_client_certificate(request)
+            notes = []
+            if proof is None:
+                # Refuse an unfit host or a bad address before the cluster has a record of this node.
+                self._require_no_cluster(CANNOT_JOIN)
+                notes = self._check_host(CANNOT_JOIN)
+                addresses = await self._joining_addresses(request, remote)
             joined = await certificate_renewal.join(
                 remote,
                 request.token,
@@ -224,7 +232,6 @@ class Orchd:
                     self._archive_manager_state()
             else:
                 self._archive_manager_state()
-                addresses = await self._addresses(request, joined.managers)
                 initial = addresses.membership(identity.name, identity.cluster_id)
                 membership = structs.replace(initial, managers=joined.managers)
             if has_new_id:
@@ -245,7 +252,28 @@ class Orchd:
             what = "the node has joined, but its manager cannot use etcd yet"
             raise FailedPrecondition(what, reason, f"{advice}. The manager then continues automatically")
         role = specs.NODE_ROLE_MANAGER if member.is_manager else specs.NODE_ROLE_WORKER
-        return daemon.JoinClusterResponse(node_id=identity.name, role=role)
+        return daemon.JoinClusterResponse(node_id=identity.name, role=role, notes=notes)
+
+    async def set_address(self, request: daemon.SetAddressRequest) -> NodeMembership:
+        """Gives this node other addresses, and restarts its agent and manager with them. Its tasks keep running.
+
+        Raises:
+            FailedPrecondition: the node is not in a cluster, or its manager exited.
+            InvalidArgument: an address is not usable.
+            Unavailable: the agent cannot connect to a manager.
+        """
+        what = "cannot change the node's address"
+        async with self._membership_change:
+            member = self._require_member(what)
+            old = member.membership
+            addresses = await self._addresses(what, completed_request(request, old))
+            membership = readdressed(old, str(addresses.advertise), str(addresses.listen), addresses.data_path)
+            member.save(membership)
+            await member.stop()
+            self._address_tracker.forget()
+            member = await self._start_member(member.membership, ManagerStartup())
+        await member.wait_connected("the address was changed, but the node is not ready", _REPEAT)
+        return membership
 
     async def leave_cluster(self, *, force: bool) -> list[str]:
         """Leaves the cluster: demotes this node if it is a manager, stops its tasks and deletes its membership.
@@ -337,8 +365,12 @@ class Orchd:
         await member.wait_for_manager("recovery has not completed yet", _REPEAT)
         return daemon.RecoverClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id)
 
-    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: StateBackup) -> NodeMembership:
+    async def restore_cluster(
+        self, request: daemon.RestoreClusterRequest, backup: StateBackup
+    ) -> daemon.RestoreClusterResponse:
         """Restores a cluster from a backup, with this node as its only manager.
+
+        An unfit host is only reported, because it may be the only one that is left after a disaster.
 
         Args:
             request: the addresses and the datastore, as for a new cluster.
@@ -350,13 +382,15 @@ class Orchd:
         """
         async with self._membership_change:
             self._require_no_cluster("cannot restore a cluster")
-            addresses = await self._addresses(request)
+            findings = check_system(read_host_files(), is_rootless=self._options.is_rootless)
+            addresses = await self._addresses("cannot restore a cluster", request)
             self._archive_manager_state()
             membership = await restore_state(request, backup, self._options.state_dir, self._options.run_dir, addresses)
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup())
         await member.wait_connected("the backup was restored, but the manager is not ready")
-        return membership
+        notes = filter(None, (*map(str, findings), addresses.explanation))
+        return daemon.RestoreClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id, notes=notes)
 
     def shut_down(self, *, remove_everything: bool) -> None:
         """Asks the daemon to exit. With `remove_everything`, it first stops all tasks and deletes the runtime state."""
@@ -468,7 +502,19 @@ class Orchd:
                 + (" (with --force if the other managers are gone)" if self._member.is_manager else ""),
             )
 
-    async def _addresses(self, request: AddressRequest, managers: Sequence[str] = ()) -> NodeAddresses:
+    def _check_host(self, what: str) -> list[str]:
+        """Refuses a host that is unfit to become a node, and returns notes for the user about any other host.
+
+        A rootless node is never refused, because its user cannot change the host.
+        """
+        findings = list(check_system(read_host_files(), is_rootless=self._options.is_rootless))
+        problems = [each for each in findings if not each.is_note]
+        if problems and not self._options.is_rootless:
+            reasons, advice = [each.why for each in problems], [each.advice for each in problems]
+            raise FailedPrecondition(what, "; ".join(reasons), "; ".join(advice))
+        return [str(each) for each in findings]
+
+    async def _addresses(self, what: str, request: AddressRequest, managers: Sequence[str] = ()) -> NodeAddresses:
         if self._member is None:
             self._address_tracker.forget()
         found = await asyncio.to_thread(
@@ -478,13 +524,24 @@ class Orchd:
             advertise_default=self._options.advertise_address,
             listen_default=self._options.listen_address,
         )
-        if request.data_path_address and not self._options.is_rootless:
-            return replace(found, data_path=resolve_data_path_address(found.data_path))
+        if self._options.is_rootless:  # No other node can join, so the choice of an address does not matter.
+            return replace(found, explanation="")
+        if request.data_path_address:
+            found = replace(found, data_path=resolve_data_path_address(found.data_path))
+        require_own_address(what, found)
         return found
+
+    async def _joining_addresses(self, request: daemon.JoinClusterRequest, remote: Address) -> NodeAddresses:
+        """Returns the addresses of a joining host, after checking that it reaches a manager's data-path address."""
+        check = await JoinCheck.start(remote, request.token)
+        addresses = await self._addresses(CANNOT_JOIN, request, check.advertised)
+        is_chosen_by_user = request.data_path_address or request.advertise_address or self._options.advertise_address
+        data_path = await check.data_path_address(addresses.data_path, may_choose=not is_chosen_by_user)
+        return replace(addresses, data_path=data_path)
 
 
 def _check_client_certificate(request: daemon.JoinClusterRequest) -> None:
-    what = "cannot join a cluster"
+    what = CANNOT_JOIN
     files = (request.datastore_cert_file, request.datastore_key_file)
     if any(files) and not all(files):
         advice = "give both --datastore-cert-file and --datastore-key-file"

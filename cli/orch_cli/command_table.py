@@ -160,6 +160,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "promote": Subcommand("node:PROMOTE", "Promote workers to managers"),
             "demote": Subcommand("node:DEMOTE", "Demote managers to workers"),
             "rm": Subcommand("node:RM", "Remove nodes from the cluster", aliases=("remove",)),
+            "set-address": Subcommand("cluster.lifecycle:SET_ADDRESS", "Change the address of this node"),
             "info": Subcommand("node:INFO", "Show the state of this node"),
         },
     ),

@@ -128,6 +128,23 @@ class Daemon:
         with rpc_errors("join the cluster"), self._waiting_for("the node to join"):
             return await self._connection.daemon.JoinCluster(request, timeout=None)
 
+    async def set_address(
+        self, *, advertise_address: str = "", listen_address: str = "", data_path_address: str = ""
+    ) -> daemon.SetAddressResponse:
+        """Changes this node's addresses, and waits until it has reconnected. Its tasks keep running.
+
+        The addresses have the same meaning as in `init`. An empty address stays as it is, except that the data-path
+        address follows a new advertise address.
+
+        Raises:
+            InvalidArgument: the host does not have the data-path address.
+        """
+        request = daemon.SetAddressRequest(
+            advertise_address=advertise_address, listen_address=listen_address, data_path_address=data_path_address
+        )
+        with rpc_errors("change the node's address"), self._waiting_for("the node to reconnect"):
+            return await self._connection.daemon.SetAddress(request, timeout=None)
+
     async def leave(self, *, force: bool = False) -> tuple[str, ...]:
         """Makes this node leave its cluster, which stops the node's containers and deletes its service logs.
 

@@ -299,6 +299,8 @@ _ROWS: Final = (
         _HERE,
         Scope.UNOWNED,
     ),
+    # Not forwarded, because the caller wants to know whether it reaches this very manager.
+    _read("CA/PrepareJoin", Callers.ANONYMOUS, "prepare to join with a token", _HERE),
     _write(
         "CA/IssueNodeCertificate",
         Callers.ANONYMOUS | Callers.NODES,
@@ -368,6 +370,7 @@ _ROWS: Final = (
     _read("Daemon/ContainerEvents", Callers.PEOPLE, "read this node's events", _HERE, teams_on_worker=True),
     _write("Daemon/InitCluster", Callers.ADMINS, "create a cluster", _HERE),
     _write("Daemon/JoinCluster", Callers.ADMINS, "join the cluster at {0.remote_address}", _HERE),
+    _write("Daemon/SetAddress", Callers.LOCAL, "change this node's address", _HERE),
     _write("Daemon/LeaveCluster", Callers.ADMINS, "leave the cluster", _HERE),
     _write("Daemon/UnlockCluster", Callers.ADMINS, "unlock this manager", _HERE),
     _write("Daemon/RecoverCluster", Callers.ADMINS, "recover the cluster", _HERE),

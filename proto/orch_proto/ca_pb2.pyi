@@ -104,6 +104,75 @@ class GetRootCertificateResponse(_message.Message):
 Global___GetRootCertificateResponse: _TypeAlias = GetRootCertificateResponse  # noqa: Y015
 
 @_typing.final
+class PrepareJoinRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    """Safe: it only proves that the caller may join."""
+    def __init__(
+        self,
+        *,
+        token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrepareJoinRequest: _TypeAlias = PrepareJoinRequest  # noqa: Y015
+
+@_typing.final
+class PrepareJoinResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MANAGERS_FIELD_NUMBER: _builtins.int
+    CALLER_ADDRESS_FIELD_NUMBER: _builtins.int
+    caller_address: _builtins.str
+    """The IP address from which this call has arrived. It is not the caller's own if there is NAT on the way."""
+    @_builtins.property
+    def managers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ManagerAddresses]:
+        """The leader comes first."""
+
+    def __init__(
+        self,
+        *,
+        managers: _abc.Iterable[Global___ManagerAddresses] | None = ...,
+        caller_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller_address", b"caller_address", "managers", b"managers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrepareJoinResponse: _TypeAlias = PrepareJoinResponse  # noqa: Y015
+
+@_typing.final
+class ManagerAddresses(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
+    advertise_address: _builtins.str
+    """Such as "10.0.0.5:2377"."""
+    data_path_address: _builtins.str
+    def __init__(
+        self,
+        *,
+        advertise_address: _builtins.str = ...,
+        data_path_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data_path_address", b"data_path_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ManagerAddresses: _TypeAlias = ManagerAddresses  # noqa: Y015
+
+@_typing.final
 class IssueNodeCertificateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

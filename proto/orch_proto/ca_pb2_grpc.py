@@ -39,6 +39,11 @@ class CAStub:
                 request_serializer=orch__proto_dot_ca__pb2.GetRootCertificateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_ca__pb2.GetRootCertificateResponse.FromString,
                 _registered_method=True)
+        self.PrepareJoin = channel.unary_unary(
+                '/orch.v1.CA/PrepareJoin',
+                request_serializer=orch__proto_dot_ca__pb2.PrepareJoinRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.PrepareJoinResponse.FromString,
+                _registered_method=True)
         self.IssueNodeCertificate = channel.unary_unary(
                 '/orch.v1.CA/IssueNodeCertificate',
                 request_serializer=orch__proto_dot_ca__pb2.IssueNodeCertificateRequest.SerializeToString,
@@ -112,6 +117,13 @@ class CAServicer:
     def GetRootCertificate(self, request, context):
         """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
         against the digest in its join token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PrepareJoin(self, request, context):
+        """Tells a host with a join token where the managers are, so that it can check its path to them before it joins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,6 +227,11 @@ def add_CAServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_ca__pb2.GetRootCertificateRequest.FromString,
                     response_serializer=orch__proto_dot_ca__pb2.GetRootCertificateResponse.SerializeToString,
             ),
+            'PrepareJoin': grpc.unary_unary_rpc_method_handler(
+                    servicer.PrepareJoin,
+                    request_deserializer=orch__proto_dot_ca__pb2.PrepareJoinRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.PrepareJoinResponse.SerializeToString,
+            ),
             'IssueNodeCertificate': grpc.unary_unary_rpc_method_handler(
                     servicer.IssueNodeCertificate,
                     request_deserializer=orch__proto_dot_ca__pb2.IssueNodeCertificateRequest.FromString,
@@ -308,6 +325,33 @@ class CA:
             '/orch.v1.CA/GetRootCertificate',
             orch__proto_dot_ca__pb2.GetRootCertificateRequest.SerializeToString,
             orch__proto_dot_ca__pb2.GetRootCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PrepareJoin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/PrepareJoin',
+            orch__proto_dot_ca__pb2.PrepareJoinRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.PrepareJoinResponse.FromString,
             options,
             channel_credentials,
             insecure,

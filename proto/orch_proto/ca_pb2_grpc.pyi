@@ -35,6 +35,8 @@ class CAStub:
     """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
     against the digest in its join token.
     """
+    PrepareJoin: _grpc.UnaryUnaryMultiCallable[_ca_pb2.PrepareJoinRequest, _ca_pb2.PrepareJoinResponse]
+    """Tells a host with a join token where the managers are, so that it can check its path to them before it joins."""
     IssueNodeCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueNodeCertificateRequest, _ca_pb2.IssueNodeCertificateResponse]
     """Issues a node's certificate. A new node authenticates with a join token, and a node that renews its certificate
     authenticates with the current one.
@@ -70,6 +72,8 @@ class CAAsyncStub(CAStub):
     """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
     against the digest in its join token.
     """
+    PrepareJoin: _aio.UnaryUnaryMultiCallable[_ca_pb2.PrepareJoinRequest, _ca_pb2.PrepareJoinResponse]  # type: ignore[assignment]
+    """Tells a host with a join token where the managers are, so that it can check its path to them before it joins."""
     IssueNodeCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueNodeCertificateRequest, _ca_pb2.IssueNodeCertificateResponse]  # type: ignore[assignment]
     """Issues a node's certificate. A new node authenticates with a join token, and a node that renews its certificate
     authenticates with the current one.
@@ -108,6 +112,14 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         """Returns the cluster's root certificate. The call needs no client certificate, and the caller verifies the response
         against the digest in its join token.
         """
+
+    @_abc_1.abstractmethod
+    def PrepareJoin(
+        self,
+        request: _ca_pb2.PrepareJoinRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.PrepareJoinResponse, _abc.Awaitable[_ca_pb2.PrepareJoinResponse]]:
+        """Tells a host with a join token where the managers are, so that it can check its path to them before it joins."""
 
     @_abc_1.abstractmethod
     def IssueNodeCertificate(

@@ -31,7 +31,7 @@ from orch_proto import options_pb2 as orch__proto_dot_options__pb2
 from orch_proto import specs_pb2 as orch__proto_dot_specs__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17orch_proto/daemon.proto\x12\x07orch.v1\x1a\x18orch_proto/backups.proto\x1a\x18orch_proto/control.proto\x1a\x1aorch_proto/datastore.proto\x1a\x15orch_proto/node.proto\x1a\x18orch_proto/objects.proto\x1a\x18orch_proto/options.proto\x1a\x16orch_proto/specs.proto\"*\n\x0fNodeInfoRequest\x12\x17\n\twith_host\x18\x01 \x01(\x08\x42\x04\xa8\xb5\x18\x01\"\xb2\x01\n\x0bHostSummary\x12-\n\x0b\x64\x65scription\x18\x01 \x01(\x0b\x32\x18.orch.v1.NodeDescription\x12\x11\n\tstate_dir\x18\x02 \x01(\t\x12\x0e\n\x06images\x18\x03 \x01(\r\x12\x1a\n\x12running_containers\x18\x04 \x01(\r\x12\x19\n\x11paused_containers\x18\x05 \x01(\r\x12\x1a\n\x12stopped_containers\x18\x06 \x01(\r\"\xf8\x02\n\x10NodeInfoResponse\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.orch.v1.MembershipState\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x1f\n\x04role\x18\x04 \x01(\x0e\x32\x11.orch.v1.NodeRole\x12\x10\n\x08hostname\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x16\n\x0emanager_socket\x18\x07 \x01(\t\x12\x17\n\x0fmanager_running\x18\x08 \x01(\x08\x12\x19\n\x11session_connected\x18\t \x01(\x08\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x19\n\x11\x61\x64vertise_address\x18\x0b \x01(\t\x12\x19\n\x11manager_addresses\x18\x0c \x03(\t\x12\"\n\x04host\x18\x14 \x01(\x0b\x32\x14.orch.v1.HostSummary\x12\x1d\n\x14knows_all_containers\x18\x84\x02 \x01(\x08\"\xb4\x02\n\x12InitClusterRequest\x12(\n\x11\x61\x64vertise_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12/\n\x0c\x61vailability\x18\x04 \x01(\x0e\x32\x19.orch.v1.NodeAvailability\x12(\n\x04spec\x18\x05 \x01(\x0b\x32\x14.orch.v1.ClusterSpecB\x04\xb2\xb5\x18\x00\x12*\n\tdatastore\x18\x98\x02 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x1c\n\x13overwrite_datastore\x18\x99\x02 \x01(\x08\"k\n\x13InitClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x1b\n\x13worker_join_command\x18\x03 \x01(\t\x12\x12\n\nunlock_key\x18\x04 \x01(\t\"\xd4\x02\n\x12JoinClusterRequest\x12%\n\x0eremote_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12\x1c\n\x05token\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x61\x64vertise_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x04 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x05 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12/\n\x0c\x61vailability\x18\x06 \x01(\x0e\x32\x19.orch.v1.NodeAvailability\x12&\n\x13\x64\x61tastore_cert_file\x18\x98\x02 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12%\n\x12\x64\x61tastore_key_file\x18\x99\x02 \x01(\tB\x08\x8a\xb5\x18\x04PATH\"G\n\x13JoinClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x1f\n\x04role\x18\x02 \x01(\x0e\x32\x11.orch.v1.NodeRole\"$\n\x13LeaveClusterRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\"%\n\x14LeaveClusterResponse\x12\r\n\x05notes\x18\x01 \x03(\t\"9\n\x14UnlockClusterRequest\x12!\n\nunlock_key\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\"\x17\n\x15UnlockClusterResponse\"\x17\n\x15RecoverClusterRequest\"=\n\x16RecoverClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"\xf4\x01\n\x15RestoreClusterRequest\x12(\n\x11\x61\x64vertise_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12\x16\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x42\x08\x8a\xb5\x18\x04\x44\x41TA\x12*\n\tdatastore\x18\x98\x02 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x1c\n\x13overwrite_datastore\x18\x99\x02 \x01(\x08\"Y\n\x16RestoreClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x1a\n\x12state_time_unix_ms\x18\x03 \x01(\x03\"\xc4\x01\n\x18RestoreFromTargetRequest\x12/\n\x07options\x18\x01 \x01(\x0b\x32\x1e.orch.v1.RestoreClusterRequest\x12%\n\x06target\x18\x02 \x01(\x0b\x32\x15.orch.v1.BackupTarget\x12\x1e\n\x0crecovery_key\x18\x03 \x01(\tB\x08\x8a\xb5\x18\x04WORD\x12\x12\n\nkeep_nodes\x18\x04 \x01(\x08\x12\x1c\n\nat_unix_ms\x18\x05 \x01(\x03\x42\x08\x8a\xb5\x18\x04TIME\"\xa0\x01\n\x0fRestoreProgress\x12\x11\n\x07message\x18\x01 \x01(\tH\x00\x12*\n\x08transfer\x18\x02 \x01(\x0b\x32\x16.orch.v1.ImageTransferH\x00\x12\x11\n\x07warning\x18\x03 \x01(\tH\x00\x12\x31\n\x06result\x18\x04 \x01(\x0b\x32\x1f.orch.v1.RestoreClusterResponseH\x00\x42\x08\n\x06report\",\n\x0fShutdownRequest\x12\x19\n\x11remove_everything\x18\x01 \x01(\x08\"\x12\n\x10ShutdownResponse*\xc6\x01\n\x0fMembershipState\x12 \n\x1cMEMBERSHIP_STATE_UNSPECIFIED\x10\x00\x12\x1d\n\x19MEMBERSHIP_STATE_INACTIVE\x10\x01\x12\x1c\n\x18MEMBERSHIP_STATE_PENDING\x10\x02\x12\x1b\n\x17MEMBERSHIP_STATE_ACTIVE\x10\x03\x12\x1b\n\x17MEMBERSHIP_STATE_LOCKED\x10\x04\x12\x1a\n\x16MEMBERSHIP_STATE_ERROR\x10\x05\x32\x80\x06\n\x06\x44\x61\x65mon\x12?\n\x08NodeInfo\x12\x18.orch.v1.NodeInfoRequest\x1a\x19.orch.v1.NodeInfoResponse\x12G\n\x0f\x43ontainerEvents\x12\x1c.orch.v1.ObjectEventsRequest\x1a\x14.orch.v1.ObjectEvent0\x01\x12H\n\x0bInitCluster\x12\x1b.orch.v1.InitClusterRequest\x1a\x1c.orch.v1.InitClusterResponse\x12H\n\x0bJoinCluster\x12\x1b.orch.v1.JoinClusterRequest\x1a\x1c.orch.v1.JoinClusterResponse\x12K\n\x0cLeaveCluster\x12\x1c.orch.v1.LeaveClusterRequest\x1a\x1d.orch.v1.LeaveClusterResponse\x12N\n\rUnlockCluster\x12\x1d.orch.v1.UnlockClusterRequest\x1a\x1e.orch.v1.UnlockClusterResponse\x12Q\n\x0eRecoverCluster\x12\x1e.orch.v1.RecoverClusterRequest\x1a\x1f.orch.v1.RecoverClusterResponse\x12S\n\x0eRestoreCluster\x12\x1e.orch.v1.RestoreClusterRequest\x1a\x1f.orch.v1.RestoreClusterResponse(\x01\x12R\n\x11RestoreFromTarget\x12!.orch.v1.RestoreFromTargetRequest\x1a\x18.orch.v1.RestoreProgress0\x01\x12?\n\x08Shutdown\x12\x18.orch.v1.ShutdownRequest\x1a\x19.orch.v1.ShutdownResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17orch_proto/daemon.proto\x12\x07orch.v1\x1a\x18orch_proto/backups.proto\x1a\x18orch_proto/control.proto\x1a\x1aorch_proto/datastore.proto\x1a\x15orch_proto/node.proto\x1a\x18orch_proto/objects.proto\x1a\x18orch_proto/options.proto\x1a\x16orch_proto/specs.proto\"*\n\x0fNodeInfoRequest\x12\x17\n\twith_host\x18\x01 \x01(\x08\x42\x04\xa8\xb5\x18\x01\"\xb2\x01\n\x0bHostSummary\x12-\n\x0b\x64\x65scription\x18\x01 \x01(\x0b\x32\x18.orch.v1.NodeDescription\x12\x11\n\tstate_dir\x18\x02 \x01(\t\x12\x0e\n\x06images\x18\x03 \x01(\r\x12\x1a\n\x12running_containers\x18\x04 \x01(\r\x12\x19\n\x11paused_containers\x18\x05 \x01(\r\x12\x1a\n\x12stopped_containers\x18\x06 \x01(\r\"\xf8\x02\n\x10NodeInfoResponse\x12\'\n\x05state\x18\x01 \x01(\x0e\x32\x18.orch.v1.MembershipState\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x1f\n\x04role\x18\x04 \x01(\x0e\x32\x11.orch.v1.NodeRole\x12\x10\n\x08hostname\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x16\n\x0emanager_socket\x18\x07 \x01(\t\x12\x17\n\x0fmanager_running\x18\x08 \x01(\x08\x12\x19\n\x11session_connected\x18\t \x01(\x08\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x19\n\x11\x61\x64vertise_address\x18\x0b \x01(\t\x12\x19\n\x11manager_addresses\x18\x0c \x03(\t\x12\"\n\x04host\x18\x14 \x01(\x0b\x32\x14.orch.v1.HostSummary\x12\x1d\n\x14knows_all_containers\x18\x84\x02 \x01(\x08\"\xb4\x02\n\x12InitClusterRequest\x12(\n\x11\x61\x64vertise_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12/\n\x0c\x61vailability\x18\x04 \x01(\x0e\x32\x19.orch.v1.NodeAvailability\x12(\n\x04spec\x18\x05 \x01(\x0b\x32\x14.orch.v1.ClusterSpecB\x04\xb2\xb5\x18\x00\x12*\n\tdatastore\x18\x98\x02 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x1c\n\x13overwrite_datastore\x18\x99\x02 \x01(\x08\"{\n\x13InitClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x1b\n\x13worker_join_command\x18\x03 \x01(\t\x12\x12\n\nunlock_key\x18\x04 \x01(\t\x12\x0e\n\x05notes\x18\xec\x0e \x03(\t\"\xd4\x02\n\x12JoinClusterRequest\x12%\n\x0eremote_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12\x1c\n\x05token\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x61\x64vertise_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x04 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x05 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12/\n\x0c\x61vailability\x18\x06 \x01(\x0e\x32\x19.orch.v1.NodeAvailability\x12&\n\x13\x64\x61tastore_cert_file\x18\x98\x02 \x01(\tB\x08\x8a\xb5\x18\x04PATH\x12%\n\x12\x64\x61tastore_key_file\x18\x99\x02 \x01(\tB\x08\x8a\xb5\x18\x04PATH\"W\n\x13JoinClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x1f\n\x04role\x18\x02 \x01(\x0e\x32\x11.orch.v1.NodeRole\x12\x0e\n\x05notes\x18\xec\x0e \x03(\t\"\x8e\x01\n\x11SetAddressRequest\x12(\n\x11\x61\x64vertise_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\"J\n\x12SetAddressResponse\x12\x19\n\x11\x61\x64vertise_address\x18\x01 \x01(\t\x12\x19\n\x11\x64\x61ta_path_address\x18\x02 \x01(\t\"$\n\x13LeaveClusterRequest\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\"%\n\x14LeaveClusterResponse\x12\r\n\x05notes\x18\x01 \x03(\t\"9\n\x14UnlockClusterRequest\x12!\n\nunlock_key\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\"\x17\n\x15UnlockClusterResponse\"\x17\n\x15RecoverClusterRequest\"=\n\x16RecoverClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"\xf4\x01\n\x15RestoreClusterRequest\x12(\n\x11\x61\x64vertise_address\x18\x01 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12%\n\x0elisten_address\x18\x02 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12(\n\x11\x64\x61ta_path_address\x18\x03 \x01(\tB\r\x8a\xb5\x18\tREFERENCE\x12\x16\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x42\x08\x8a\xb5\x18\x04\x44\x41TA\x12*\n\tdatastore\x18\x98\x02 \x01(\x0b\x32\x16.orch.v1.DatastoreSpec\x12\x1c\n\x13overwrite_datastore\x18\x99\x02 \x01(\x08\"i\n\x16RestoreClusterResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x1a\n\x12state_time_unix_ms\x18\x03 \x01(\x03\x12\x0e\n\x05notes\x18\xec\x0e \x03(\t\"\xc4\x01\n\x18RestoreFromTargetRequest\x12/\n\x07options\x18\x01 \x01(\x0b\x32\x1e.orch.v1.RestoreClusterRequest\x12%\n\x06target\x18\x02 \x01(\x0b\x32\x15.orch.v1.BackupTarget\x12\x1e\n\x0crecovery_key\x18\x03 \x01(\tB\x08\x8a\xb5\x18\x04WORD\x12\x12\n\nkeep_nodes\x18\x04 \x01(\x08\x12\x1c\n\nat_unix_ms\x18\x05 \x01(\x03\x42\x08\x8a\xb5\x18\x04TIME\"\xa0\x01\n\x0fRestoreProgress\x12\x11\n\x07message\x18\x01 \x01(\tH\x00\x12*\n\x08transfer\x18\x02 \x01(\x0b\x32\x16.orch.v1.ImageTransferH\x00\x12\x11\n\x07warning\x18\x03 \x01(\tH\x00\x12\x31\n\x06result\x18\x04 \x01(\x0b\x32\x1f.orch.v1.RestoreClusterResponseH\x00\x42\x08\n\x06report\",\n\x0fShutdownRequest\x12\x19\n\x11remove_everything\x18\x01 \x01(\x08\"\x12\n\x10ShutdownResponse*\xc6\x01\n\x0fMembershipState\x12 \n\x1cMEMBERSHIP_STATE_UNSPECIFIED\x10\x00\x12\x1d\n\x19MEMBERSHIP_STATE_INACTIVE\x10\x01\x12\x1c\n\x18MEMBERSHIP_STATE_PENDING\x10\x02\x12\x1b\n\x17MEMBERSHIP_STATE_ACTIVE\x10\x03\x12\x1b\n\x17MEMBERSHIP_STATE_LOCKED\x10\x04\x12\x1a\n\x16MEMBERSHIP_STATE_ERROR\x10\x05\x32\xc7\x06\n\x06\x44\x61\x65mon\x12?\n\x08NodeInfo\x12\x18.orch.v1.NodeInfoRequest\x1a\x19.orch.v1.NodeInfoResponse\x12G\n\x0f\x43ontainerEvents\x12\x1c.orch.v1.ObjectEventsRequest\x1a\x14.orch.v1.ObjectEvent0\x01\x12H\n\x0bInitCluster\x12\x1b.orch.v1.InitClusterRequest\x1a\x1c.orch.v1.InitClusterResponse\x12H\n\x0bJoinCluster\x12\x1b.orch.v1.JoinClusterRequest\x1a\x1c.orch.v1.JoinClusterResponse\x12\x45\n\nSetAddress\x12\x1a.orch.v1.SetAddressRequest\x1a\x1b.orch.v1.SetAddressResponse\x12K\n\x0cLeaveCluster\x12\x1c.orch.v1.LeaveClusterRequest\x1a\x1d.orch.v1.LeaveClusterResponse\x12N\n\rUnlockCluster\x12\x1d.orch.v1.UnlockClusterRequest\x1a\x1e.orch.v1.UnlockClusterResponse\x12Q\n\x0eRecoverCluster\x12\x1e.orch.v1.RecoverClusterRequest\x1a\x1f.orch.v1.RecoverClusterResponse\x12S\n\x0eRestoreCluster\x12\x1e.orch.v1.RestoreClusterRequest\x1a\x1f.orch.v1.RestoreClusterResponse(\x01\x12R\n\x11RestoreFromTarget\x12!.orch.v1.RestoreFromTargetRequest\x1a\x18.orch.v1.RestoreProgress0\x01\x12?\n\x08Shutdown\x12\x18.orch.v1.ShutdownRequest\x1a\x19.orch.v1.ShutdownResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -62,6 +62,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_JOINCLUSTERREQUEST'].fields_by_name['datastore_cert_file']._serialized_options = b'\212\265\030\004PATH'
   _globals['_JOINCLUSTERREQUEST'].fields_by_name['datastore_key_file']._loaded_options = None
   _globals['_JOINCLUSTERREQUEST'].fields_by_name['datastore_key_file']._serialized_options = b'\212\265\030\004PATH'
+  _globals['_SETADDRESSREQUEST'].fields_by_name['advertise_address']._loaded_options = None
+  _globals['_SETADDRESSREQUEST'].fields_by_name['advertise_address']._serialized_options = b'\212\265\030\tREFERENCE'
+  _globals['_SETADDRESSREQUEST'].fields_by_name['listen_address']._loaded_options = None
+  _globals['_SETADDRESSREQUEST'].fields_by_name['listen_address']._serialized_options = b'\212\265\030\tREFERENCE'
+  _globals['_SETADDRESSREQUEST'].fields_by_name['data_path_address']._loaded_options = None
+  _globals['_SETADDRESSREQUEST'].fields_by_name['data_path_address']._serialized_options = b'\212\265\030\tREFERENCE'
   _globals['_UNLOCKCLUSTERREQUEST'].fields_by_name['unlock_key']._loaded_options = None
   _globals['_UNLOCKCLUSTERREQUEST'].fields_by_name['unlock_key']._serialized_options = b'\212\265\030\tREFERENCE'
   _globals['_RESTORECLUSTERREQUEST'].fields_by_name['advertise_address']._loaded_options = None
@@ -76,8 +82,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESTOREFROMTARGETREQUEST'].fields_by_name['recovery_key']._serialized_options = b'\212\265\030\004WORD'
   _globals['_RESTOREFROMTARGETREQUEST'].fields_by_name['at_unix_ms']._loaded_options = None
   _globals['_RESTOREFROMTARGETREQUEST'].fields_by_name['at_unix_ms']._serialized_options = b'\212\265\030\004TIME'
-  _globals['_MEMBERSHIPSTATE']._serialized_start=2671
-  _globals['_MEMBERSHIPSTATE']._serialized_end=2869
+  _globals['_MEMBERSHIPSTATE']._serialized_start=2940
+  _globals['_MEMBERSHIPSTATE']._serialized_end=3138
   _globals['_NODEINFOREQUEST']._serialized_start=215
   _globals['_NODEINFOREQUEST']._serialized_end=257
   _globals['_HOSTSUMMARY']._serialized_start=260
@@ -87,35 +93,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INITCLUSTERREQUEST']._serialized_start=820
   _globals['_INITCLUSTERREQUEST']._serialized_end=1128
   _globals['_INITCLUSTERRESPONSE']._serialized_start=1130
-  _globals['_INITCLUSTERRESPONSE']._serialized_end=1237
-  _globals['_JOINCLUSTERREQUEST']._serialized_start=1240
-  _globals['_JOINCLUSTERREQUEST']._serialized_end=1580
-  _globals['_JOINCLUSTERRESPONSE']._serialized_start=1582
-  _globals['_JOINCLUSTERRESPONSE']._serialized_end=1653
-  _globals['_LEAVECLUSTERREQUEST']._serialized_start=1655
-  _globals['_LEAVECLUSTERREQUEST']._serialized_end=1691
-  _globals['_LEAVECLUSTERRESPONSE']._serialized_start=1693
-  _globals['_LEAVECLUSTERRESPONSE']._serialized_end=1730
-  _globals['_UNLOCKCLUSTERREQUEST']._serialized_start=1732
-  _globals['_UNLOCKCLUSTERREQUEST']._serialized_end=1789
-  _globals['_UNLOCKCLUSTERRESPONSE']._serialized_start=1791
-  _globals['_UNLOCKCLUSTERRESPONSE']._serialized_end=1814
-  _globals['_RECOVERCLUSTERREQUEST']._serialized_start=1816
-  _globals['_RECOVERCLUSTERREQUEST']._serialized_end=1839
-  _globals['_RECOVERCLUSTERRESPONSE']._serialized_start=1841
-  _globals['_RECOVERCLUSTERRESPONSE']._serialized_end=1902
-  _globals['_RESTORECLUSTERREQUEST']._serialized_start=1905
-  _globals['_RESTORECLUSTERREQUEST']._serialized_end=2149
-  _globals['_RESTORECLUSTERRESPONSE']._serialized_start=2151
-  _globals['_RESTORECLUSTERRESPONSE']._serialized_end=2240
-  _globals['_RESTOREFROMTARGETREQUEST']._serialized_start=2243
-  _globals['_RESTOREFROMTARGETREQUEST']._serialized_end=2439
-  _globals['_RESTOREPROGRESS']._serialized_start=2442
-  _globals['_RESTOREPROGRESS']._serialized_end=2602
-  _globals['_SHUTDOWNREQUEST']._serialized_start=2604
-  _globals['_SHUTDOWNREQUEST']._serialized_end=2648
-  _globals['_SHUTDOWNRESPONSE']._serialized_start=2650
-  _globals['_SHUTDOWNRESPONSE']._serialized_end=2668
-  _globals['_DAEMON']._serialized_start=2872
-  _globals['_DAEMON']._serialized_end=3640
+  _globals['_INITCLUSTERRESPONSE']._serialized_end=1253
+  _globals['_JOINCLUSTERREQUEST']._serialized_start=1256
+  _globals['_JOINCLUSTERREQUEST']._serialized_end=1596
+  _globals['_JOINCLUSTERRESPONSE']._serialized_start=1598
+  _globals['_JOINCLUSTERRESPONSE']._serialized_end=1685
+  _globals['_SETADDRESSREQUEST']._serialized_start=1688
+  _globals['_SETADDRESSREQUEST']._serialized_end=1830
+  _globals['_SETADDRESSRESPONSE']._serialized_start=1832
+  _globals['_SETADDRESSRESPONSE']._serialized_end=1906
+  _globals['_LEAVECLUSTERREQUEST']._serialized_start=1908
+  _globals['_LEAVECLUSTERREQUEST']._serialized_end=1944
+  _globals['_LEAVECLUSTERRESPONSE']._serialized_start=1946
+  _globals['_LEAVECLUSTERRESPONSE']._serialized_end=1983
+  _globals['_UNLOCKCLUSTERREQUEST']._serialized_start=1985
+  _globals['_UNLOCKCLUSTERREQUEST']._serialized_end=2042
+  _globals['_UNLOCKCLUSTERRESPONSE']._serialized_start=2044
+  _globals['_UNLOCKCLUSTERRESPONSE']._serialized_end=2067
+  _globals['_RECOVERCLUSTERREQUEST']._serialized_start=2069
+  _globals['_RECOVERCLUSTERREQUEST']._serialized_end=2092
+  _globals['_RECOVERCLUSTERRESPONSE']._serialized_start=2094
+  _globals['_RECOVERCLUSTERRESPONSE']._serialized_end=2155
+  _globals['_RESTORECLUSTERREQUEST']._serialized_start=2158
+  _globals['_RESTORECLUSTERREQUEST']._serialized_end=2402
+  _globals['_RESTORECLUSTERRESPONSE']._serialized_start=2404
+  _globals['_RESTORECLUSTERRESPONSE']._serialized_end=2509
+  _globals['_RESTOREFROMTARGETREQUEST']._serialized_start=2512
+  _globals['_RESTOREFROMTARGETREQUEST']._serialized_end=2708
+  _globals['_RESTOREPROGRESS']._serialized_start=2711
+  _globals['_RESTOREPROGRESS']._serialized_end=2871
+  _globals['_SHUTDOWNREQUEST']._serialized_start=2873
+  _globals['_SHUTDOWNREQUEST']._serialized_end=2917
+  _globals['_SHUTDOWNRESPONSE']._serialized_start=2919
+  _globals['_SHUTDOWNRESPONSE']._serialized_end=2937
+  _globals['_DAEMON']._serialized_start=3141
+  _globals['_DAEMON']._serialized_end=3980
 # @@protoc_insertion_point(module_scope)

@@ -217,10 +217,15 @@ class InitClusterResponse(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     WORKER_JOIN_COMMAND_FIELD_NUMBER: _builtins.int
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     cluster_id: _builtins.str
     worker_join_command: _builtins.str
     unlock_key: _builtins.str
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the user should know about the host, and about the address that the daemon has chosen."""
+
     def __init__(
         self,
         *,
@@ -228,10 +233,11 @@ class InitClusterResponse(_message.Message):
         cluster_id: _builtins.str = ...,
         worker_join_command: _builtins.str = ...,
         unlock_key: _builtins.str = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "node_id", b"node_id", "unlock_key", b"unlock_key", "worker_join_command", b"worker_join_command"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "node_id", b"node_id", "notes", b"notes", "unlock_key", b"unlock_key", "worker_join_command", b"worker_join_command"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -284,21 +290,76 @@ class JoinClusterResponse(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the user should know about the host, and about the address that the daemon has chosen."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         role: _specs_pb2.NodeRole.ValueType = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "notes", b"notes", "role", b"role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JoinClusterResponse: _TypeAlias = JoinClusterResponse  # noqa: Y015
+
+@_typing.final
+class SetAddressRequest(_message.Message):
+    """An empty address stays as it is, except that the data-path address follows a new advertise address."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
+    LISTEN_ADDRESS_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
+    advertise_address: _builtins.str
+    listen_address: _builtins.str
+    data_path_address: _builtins.str
+    def __init__(
+        self,
+        *,
+        advertise_address: _builtins.str = ...,
+        listen_address: _builtins.str = ...,
+        data_path_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data_path_address", b"data_path_address", "listen_address", b"listen_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAddressRequest: _TypeAlias = SetAddressRequest  # noqa: Y015
+
+@_typing.final
+class SetAddressResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
+    advertise_address: _builtins.str
+    data_path_address: _builtins.str
+    def __init__(
+        self,
+        *,
+        advertise_address: _builtins.str = ...,
+        data_path_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "data_path_address", b"data_path_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAddressResponse: _TypeAlias = SetAddressResponse  # noqa: Y015
 
 @_typing.final
 class LeaveClusterRequest(_message.Message):
@@ -458,20 +519,26 @@ class RestoreClusterResponse(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     STATE_TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     cluster_id: _builtins.str
     state_time_unix_ms: _builtins.int
     """When the restored state was backed up, if this call has restored it from a backup target."""
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the user should know about the host, and about the address that the daemon has chosen."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
         state_time_unix_ms: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "node_id", b"node_id", "state_time_unix_ms", b"state_time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "node_id", b"node_id", "notes", b"notes", "state_time_unix_ms", b"state_time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -55,6 +55,11 @@ class DaemonStub:
                 request_serializer=orch__proto_dot_daemon__pb2.JoinClusterRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_daemon__pb2.JoinClusterResponse.FromString,
                 _registered_method=True)
+        self.SetAddress = channel.unary_unary(
+                '/orch.v1.Daemon/SetAddress',
+                request_serializer=orch__proto_dot_daemon__pb2.SetAddressRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_daemon__pb2.SetAddressResponse.FromString,
+                _registered_method=True)
         self.LeaveCluster = channel.unary_unary(
                 '/orch.v1.Daemon/LeaveCluster',
                 request_serializer=orch__proto_dot_daemon__pb2.LeaveClusterRequest.SerializeToString,
@@ -112,6 +117,13 @@ class DaemonServicer:
 
     def JoinCluster(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetAddress(self, request, context):
+        """Changes this node's addresses, and restarts its agent and manager. Its tasks keep running.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -181,6 +193,11 @@ def add_DaemonServicer_to_server(servicer, server):
                     servicer.JoinCluster,
                     request_deserializer=orch__proto_dot_daemon__pb2.JoinClusterRequest.FromString,
                     response_serializer=orch__proto_dot_daemon__pb2.JoinClusterResponse.SerializeToString,
+            ),
+            'SetAddress': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetAddress,
+                    request_deserializer=orch__proto_dot_daemon__pb2.SetAddressRequest.FromString,
+                    response_serializer=orch__proto_dot_daemon__pb2.SetAddressResponse.SerializeToString,
             ),
             'LeaveCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.LeaveCluster,
@@ -321,6 +338,33 @@ class Daemon:
             '/orch.v1.Daemon/JoinCluster',
             orch__proto_dot_daemon__pb2.JoinClusterRequest.SerializeToString,
             orch__proto_dot_daemon__pb2.JoinClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetAddress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Daemon/SetAddress',
+            orch__proto_dot_daemon__pb2.SetAddressRequest.SerializeToString,
+            orch__proto_dot_daemon__pb2.SetAddressResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,8 @@ class DaemonStub:
     InitCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.InitClusterRequest, _daemon_pb2.InitClusterResponse]
     """Creates a single-manager cluster. Fails if the node is already in a cluster."""
     JoinCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.JoinClusterRequest, _daemon_pb2.JoinClusterResponse]
+    SetAddress: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.SetAddressRequest, _daemon_pb2.SetAddressResponse]
+    """Changes this node's addresses, and restarts its agent and manager. Its tasks keep running."""
     LeaveCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.LeaveClusterRequest, _daemon_pb2.LeaveClusterResponse]
     """Stops the node's tasks and removes its cluster state."""
     UnlockCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.UnlockClusterRequest, _daemon_pb2.UnlockClusterResponse]
@@ -63,6 +65,8 @@ class DaemonAsyncStub(DaemonStub):
     InitCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.InitClusterRequest, _daemon_pb2.InitClusterResponse]  # type: ignore[assignment]
     """Creates a single-manager cluster. Fails if the node is already in a cluster."""
     JoinCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.JoinClusterRequest, _daemon_pb2.JoinClusterResponse]  # type: ignore[assignment]
+    SetAddress: _aio.UnaryUnaryMultiCallable[_daemon_pb2.SetAddressRequest, _daemon_pb2.SetAddressResponse]  # type: ignore[assignment]
+    """Changes this node's addresses, and restarts its agent and manager. Its tasks keep running."""
     LeaveCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.LeaveClusterRequest, _daemon_pb2.LeaveClusterResponse]  # type: ignore[assignment]
     """Stops the node's tasks and removes its cluster state."""
     UnlockCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.UnlockClusterRequest, _daemon_pb2.UnlockClusterResponse]  # type: ignore[assignment]
@@ -109,6 +113,14 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.JoinClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.JoinClusterResponse, _abc.Awaitable[_daemon_pb2.JoinClusterResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SetAddress(
+        self,
+        request: _daemon_pb2.SetAddressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.SetAddressResponse, _abc.Awaitable[_daemon_pb2.SetAddressResponse]]:
+        """Changes this node's addresses, and restarts its agent and manager. Its tasks keep running."""
 
     @_abc_1.abstractmethod
     def LeaveCluster(

@@ -798,6 +798,7 @@ class NodeDescription(_message.Message):
     RESOURCE_PRESSURES_FIELD_NUMBER: _builtins.int
     BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
     FIREWALL_PROBLEM_FIELD_NUMBER: _builtins.int
+    HOST_FINDINGS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Address that other nodes send overlay traffic to."""
@@ -855,6 +856,10 @@ class NodeDescription(_message.Message):
     def resource_pressures(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResourcePressure]:
         """The node's disk pressure and memory pressure. Unlike `problems`, these do not stop the node from getting tasks."""
 
+    @_builtins.property
+    def host_findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostFinding]:
+        """What the check of the host has found (`orch_model.host_check`)."""
+
     def __init__(
         self,
         *,
@@ -877,14 +882,47 @@ class NodeDescription(_message.Message):
         resource_pressures: _abc.Iterable[Global___ResourcePressure] | None = ...,
         btrfs_problem: _builtins.str = ...,
         firewall_problem: _builtins.str = ...,
+        host_findings: _abc.Iterable[Global___HostFinding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
+
+@_typing.final
+class HostFinding(_message.Message):
+    """Something about a node's host that orch does not support, such as an old kernel."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    IS_NOTE_FIELD_NUMBER: _builtins.int
+    subject: _builtins.str
+    """What was checked, such as "kernel"."""
+    why: _builtins.str
+    advice: _builtins.str
+    is_note: _builtins.bool
+    """A note is only shown, and does not count as a problem."""
+    def __init__(
+        self,
+        *,
+        subject: _builtins.str = ...,
+        why: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        is_note: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "is_note", b"is_note", "subject", b"subject", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostFinding: _TypeAlias = HostFinding  # noqa: Y015
 
 @_typing.final
 class ResourcePressure(_message.Message):

@@ -1,6 +1,7 @@
 """Tracks changes to the host's address, for example after a new DHCP lease.
 
-A node always stays on its original interface, so that traffic meant for a private network never moves to a public one.
+Unless an administrator runs ``orch node set-address``, a node stays on its original interface, so that traffic meant
+for a private network never moves to a public one.
 Host names are left unchanged, as are addresses that were never assigned to an interface (NAT).
 """
 
@@ -17,6 +18,7 @@ import msgspec
 from orch_agent.host.membership import NodeMembership
 from orch_kernel import KernelError
 from orch_network.host.features import addresses_by_link
+from orch_proto.daemon_pb2 import SetAddressRequest
 from orch_rpc.addresses import parse_address
 from orch_support import loggers
 from orch_support.state_files import write_file
@@ -47,6 +49,34 @@ def choose_address(current: str, origin: JoinAddress, interfaces: Interfaces) ->
     available = map(ip_address, interfaces.get(origin.interface, ()))
     candidates = [address for address in available if address.version == original.version]
     return str(min(candidates, key=lambda address: int(address) ^ int(original))) if candidates else current
+
+
+def readdressed(membership: NodeMembership, advertise: str, listen: str, data_path: str) -> NodeMembership:
+    """Returns a copy of a membership with other addresses, also where it lists this node among the managers."""
+    old = membership.advertise_address
+    return msgspec.structs.replace(
+        membership,
+        advertise_address=advertise,
+        listen_address=listen,
+        data_path_address=data_path,
+        managers=tuple(advertise if address == old else address for address in membership.managers),
+    )
+
+
+def completed_request(request: SetAddressRequest, membership: NodeMembership) -> SetAddressRequest:
+    """Fills in the addresses that a request leaves empty, from the node's current ones."""
+    advertise = request.advertise_address or membership.advertise_address
+    listen = parse_address(membership.listen_address)
+    # A manager that listens only on its advertise address would be unreachable at the new one.
+    if listen.host == membership.host:
+        listen = replace(listen, host=parse_address(advertise, "the advertise address").host)
+    # As in a new cluster, the data-path address follows an advertise address that the user gives.
+    data_path = "" if request.advertise_address else membership.data_path_address
+    return SetAddressRequest(
+        advertise_address=advertise,
+        listen_address=request.listen_address or str(listen),
+        data_path_address=request.data_path_address or data_path,
+    )
 
 
 def _interface_of(host: str, interfaces: Interfaces) -> str:
@@ -85,15 +115,8 @@ class AddressTracker:
             return membership
         hosts |= {use: choose_address(hosts[use], origin, interfaces) for use, origin in origins.items()}
         self._replacements = {origin.address: hosts[use] for use, origin in origins.items()}
-        old = membership.advertise_address
-        new = str(replace(advertise, host=hosts["advertise"]))
-        return msgspec.structs.replace(
-            membership,
-            advertise_address=new,
-            listen_address=str(replace(listen, host=hosts["listen"])),
-            data_path_address=hosts["data_path"],
-            managers=tuple(new if address == old else address for address in membership.managers),
-        )
+        advertise, listen = replace(advertise, host=hosts["advertise"]), replace(listen, host=hosts["listen"])
+        return readdressed(membership, str(advertise), str(listen), hosts["data_path"])
 
     def translate(self, address: str) -> str:
         """Returns a configured ``host:port`` with the node's original address replaced by its current one."""
@@ -101,7 +124,7 @@ class AddressTracker:
         return address.replace(host, self._replacements.get(host, host), 1)
 
     def forget(self) -> None:
-        """Deletes the saved addresses before the node creates or joins another cluster."""
+        """Deletes the saved addresses before the node creates or joins another cluster, or is given an address."""
         self._path.unlink(missing_ok=True)
 
     def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, JoinAddress]:

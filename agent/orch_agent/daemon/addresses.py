@@ -10,7 +10,10 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final, Protocol
 
+from orch_agent.host.interfaces import cluster_addresses, host_addresses
 from orch_agent.host.membership import NodeMembership
+from orch_model.host_check import check_address
+from orch_model.network.private_addresses import TUNNEL_GUIDE
 from orch_proto.daemon_pb2 import JoinClusterRequest
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
@@ -18,10 +21,12 @@ from orch_rpc.errors import InvalidArgument
 #: A joining host tries at most this many of the managers' addresses, each with the timeout below.
 _MAX_ATTEMPTS: Final = 8
 _CONNECT_TIMEOUT_S: Final = 2.0
+_LISTED_ADDRESSES: Final = 4
+_CHANGE: Final = "To use another address, run: orch node set-address --advertise-addr ADDRESS"
 
 
 class AddressRequest(Protocol):
-    """The address fields shared by init, join and restore requests. Empty fields get defaults."""
+    """The address fields shared by the requests that give a node its addresses. Empty fields get defaults."""
 
     advertise_address: str
     listen_address: str
@@ -35,6 +40,8 @@ class NodeAddresses:
     advertise: Address
     listen: Address
     data_path: str
+    #: Tells the user which address orch has chosen for a new cluster, and why. Empty if it had no choice to make.
+    explanation: str = ""
 
     def membership(self, node_id: str, cluster_id: str) -> NodeMembership:
         """Returns a `NodeMembership` with these addresses, which lists this node as the cluster's only manager."""
@@ -53,14 +60,16 @@ def node_addresses(
 ) -> NodeAddresses:
     """Chooses the advertise, listen and data-path addresses of a node that creates, joins or restores a cluster.
 
-    Each address comes from the request, else from the daemon's options, else from the host's routes. `managers` are the
-    addresses that the managers advertise, once a joining host knows them. This function may block on DNS.
+    Each address comes from the request, else from the daemon's options, else from the host: a joining host uses
+    its address on the managers' network, and any other prefers a private address. `managers` are the addresses that
+    the managers advertise. This function may block on DNS.
 
     Raises:
         InvalidArgument: an address is not usable.
     """
     listen = parse_address(request.listen_address or listen_default, "the listen address")
     requested = request.advertise_address or advertise_default
+    explanation = ""
     if requested:
         advertise = parse_address(requested, "the advertise address")
         has_port = ":" in requested.rpartition("]")[2]  # an IPv6 address has colons inside its brackets
@@ -68,8 +77,11 @@ def node_addresses(
             advertise = replace(advertise, port=listen.port)
     elif not listen.is_unspecified:
         advertise = listen
+    elif source := _route_to_manager(request, managers):
+        advertise = Address(source, listen.port)
     else:
-        advertise = Address(_route_to_manager(request, managers) or default_route_address(), listen.port)
+        host, explanation = preferred_address()
+        advertise = Address(host, listen.port)
     if advertise.is_unspecified:
         raise InvalidArgument(
             f"cannot use the advertise address {advertise}",
@@ -78,15 +90,45 @@ def node_addresses(
         )
     data_path = request.data_path_address or advertise.host
     if not request.data_path_address and _is_name(advertise):  # overlay networks need an IP address
-        own = (each.host for each in _resolve(advertise) if _source_address(each.host) == each.host)
-        data_path = _route_to_manager(request, managers) or next(own, "") or default_route_address()
-    return NodeAddresses(advertise, listen, data_path)
+        own = (each.host for each in _resolve(advertise) if source_address(each.host) == each.host)
+        data_path = _route_to_manager(request, managers) or next(own, "") or preferred_address()[0]
+    return NodeAddresses(advertise, listen, data_path, explanation)
+
+
+def preferred_address() -> tuple[str, str]:
+    """Returns the address on which a new cluster should run, and a paragraph that explains the choice to the user."""
+    default = default_route_address()
+    candidates = cluster_addresses(host_addresses(), default)
+    if not candidates:
+        return default, f"This node uses the address {default}, because orch has found no better one. {_CHANGE}"
+    best, *others = candidates
+    if best.is_private:
+        text = f"This node uses the private address {best}, so further nodes must be on that network."
+    else:
+        text = f"This node uses the address {best}, because the host is not on a private network."
+    if others:
+        text += f" The host also has {', '.join(map(str, others[:_LISTED_ADDRESSES]))}."
+    return best.address, f"{text}\n{_CHANGE}"
+
+
+def require_own_address(what: str, addresses: NodeAddresses) -> None:
+    """Raises InvalidArgument unless the host has the data-path address.
+
+    This fails if the user advertises the public address of a cloud server, which reaches the host through NAT.
+    """
+    own = preferred_address()[0]
+    advice = (
+        f"use --advertise-addr {own}; clients still reach routes and published ports at the public address. "
+        f"If nodes cannot reach each other at their own addresses, they need a tunnel: see {TUNNEL_GUIDE}"
+    )
+    for finding in check_address(addresses.data_path, [each.address for each in host_addresses()], advice):
+        raise InvalidArgument(what, finding.why, finding.advice)
 
 
 def default_route_address() -> str:
     """Returns the source address of the host's default route, or the loopback address if there is none."""
     # These addresses are reserved for documentation (RFC 5737, RFC 3849), so they should match only the default route.
-    return _source_address("192.0.2.1") or _source_address("2001:db8::1") or "127.0.0.1"
+    return source_address("192.0.2.1") or source_address("2001:db8::1") or "127.0.0.1"
 
 
 def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:
@@ -97,20 +139,18 @@ def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:
     if not isinstance(request, JoinClusterRequest):
         return ""
     manager = parse_address(request.remote_address)
-    if not _is_name(manager):
-        return "" if manager.is_loopback else _source_address(manager.host)
-    if not managers:
+    if manager.is_loopback:
         return ""
-    # A manager may answer at every address that its name resolves to, but the cluster's network is the one that it
-    # advertises, so the advertised addresses are tried first.
+    # A manager answers at all its addresses, but the cluster's network is the one that it advertises, so the advertised
+    # addresses are tried first. A firewall may open only the join port to a host that is not a node yet.
     candidates = (each for known in (*map(parse_address, managers), manager) for each in _resolve(known))
     for candidate in islice(candidates, _MAX_ATTEMPTS):
         with (
             contextlib.suppress(OSError),
-            socket.create_connection((candidate.host, candidate.port), _CONNECT_TIMEOUT_S) as connection,
+            socket.create_connection((candidate.host, candidate.for_joining.port), _CONNECT_TIMEOUT_S) as connection,
         ):
             return str(connection.getsockname()[0])
-    return ""
+    return source_address(manager.host)
 
 
 def _is_name(address: Address) -> bool:
@@ -135,12 +175,12 @@ def _resolve(address: Address) -> list[Address]:
     return sorted((each for each in found if not each.is_loopback), key=lambda each: ":" in each.host)
 
 
-def _source_address(destination: str) -> str:
+def source_address(destination: str) -> str:
     """Returns the local IP address that the kernel would use to reach `destination`, or "" if there is no route.
 
     It connects a UDP socket to find out, which sends no packets.
     """
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, ValueError):
         family = socket.AF_INET if ipaddress.ip_address(destination).version == 4 else socket.AF_INET6
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((destination, 9))

@@ -23,7 +23,7 @@ from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.host.capacity import memory_cgroups, read_disks, read_memory
-from orch_agent.host.description import describe_node
+from orch_agent.host.description import describe_node, host_findings
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.node_problems import NodeHealth
 from orch_agent.host.resource_pressure import ResourcePressureMonitor
@@ -460,6 +460,7 @@ class Agent:
             route_problem=self._network.ingress.problem,
             cdi=self._cdi.catalogue,
         )
+        description.host_findings.extend(host_findings(description.data_path_address, is_rootless=options.is_rootless))
         description.btrfs_problem = self._pool_monitor.problem
         description.resource_pressures.extend(self._pressure_monitor.pressures)
         for pressure in description.resource_pressures:

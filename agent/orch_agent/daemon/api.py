@@ -50,6 +50,9 @@ class NodeDaemon(Protocol):
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
         """Joins a cluster."""
 
+    async def set_address(self, request: daemon.SetAddressRequest) -> NodeMembership:
+        """Changes this node's addresses."""
+
     async def leave_cluster(self, *, force: bool) -> list[str]:
         """Stops all tasks and leaves the cluster. Returns notes for the user."""
 
@@ -59,7 +62,9 @@ class NodeDaemon(Protocol):
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
         """Makes this node the cluster's only manager."""
 
-    async def restore_cluster(self, request: daemon.RestoreClusterRequest, backup: StateBackup) -> NodeMembership:
+    async def restore_cluster(
+        self, request: daemon.RestoreClusterRequest, backup: StateBackup
+    ) -> daemon.RestoreClusterResponse:
         """Restores a cluster from a backup."""
 
     def shut_down(self, *, remove_everything: bool) -> None:
@@ -108,6 +113,13 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         """Joins a cluster."""
         return await self._node.join_cluster(request)
 
+    async def SetAddress(self, request: daemon.SetAddressRequest, context: _Context) -> daemon.SetAddressResponse:  # noqa: N802, ARG002
+        """Changes this node's addresses."""
+        new = await self._node.set_address(request)
+        return daemon.SetAddressResponse(
+            advertise_address=new.advertise_address, data_path_address=new.data_path_address
+        )
+
     async def LeaveCluster(self, request: daemon.LeaveClusterRequest, context: _Context) -> daemon.LeaveClusterResponse:  # noqa: N802, ARG002
         """Leaves the cluster."""
         return daemon.LeaveClusterResponse(notes=await self._node.leave_cluster(force=request.force))
@@ -134,8 +146,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         with _secret_file() as path:
             with path.open("wb") as backup:
                 first = await _receive(request_iterator, backup)
-            restored = await self._node.restore_cluster(first, StateBackup(path))
-        return daemon.RestoreClusterResponse(node_id=restored.node_id, cluster_id=restored.cluster_id)
+            return await self._node.restore_cluster(first, StateBackup(path))
 
     async def RestoreFromTarget(  # noqa: N802
         self, request: daemon.RestoreFromTargetRequest, context: _Context
@@ -161,7 +172,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         if member is None:
             with _secret_file(state) as file, _secret_file(request.target.SerializeToString()) as target:
                 backup = StateBackup(file, target, only_node="" if request.keep_nodes else self._node.hostname)
-                result.node_id = (await self._node.restore_cluster(request.options, backup)).node_id
+                result = await self._node.restore_cluster(request.options, backup)
             result.state_time_unix_ms = saved.time_unix_ms
         else:
             result.node_id = member.membership.node_id

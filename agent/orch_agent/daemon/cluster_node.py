@@ -251,19 +251,20 @@ class ClusterNode:
 
     # ---- waiting for the manager -------------------------------------------------------------------
 
-    async def wait_connected(self, what: str) -> None:
+    async def wait_connected(self, what: str, retry_advice: str = _START_OVER) -> None:
         """Waits until the agent has a session with the leader. There is no timeout, because the node may just be slow.
 
         Args:
             what: the first part of the error message, such as "the cluster was created, but ...".
+            retry_advice: a sentence that says how to try again.
 
         Raises:
             FailedPrecondition: the manager exited, or the node was stopped.
             Unavailable: the manager keeps reporting a problem, or the agent keeps failing to connect.
         """
         if self.is_manager:
-            await self.wait_for_manager(what)
-        await self._wait(lambda: self.agent.session_connected, what, _START_OVER, needs_session=True)
+            await self.wait_for_manager(what, retry_advice)
+        await self._wait(lambda: self.agent.session_connected, what, retry_advice, needs_session=True)
 
     async def wait_for_manager(self, what: str, retry_advice: str = _START_OVER) -> None:
         """Waits, without a timeout, until this node's newly started manager process accepts connections.
@@ -313,7 +314,7 @@ class ClusterNode:
             checks = 0
             while True:
                 await asyncio.sleep(OBSTACLE_CHECK_S)
-                obstacle = await self._find_obstacle(what, needs_session=needs_session)
+                obstacle = await self._find_obstacle(what, retry_advice, needs_session=needs_session)
                 checks = checks + 1 if obstacle else 0
                 if obstacle and checks >= OBSTACLE_CHECKS:
                     raise obstacle
@@ -323,7 +324,7 @@ class ClusterNode:
             await poll()
             checking.cancel()
 
-    async def _find_obstacle(self, what: str, *, needs_session: bool) -> Unavailable | None:
+    async def _find_obstacle(self, what: str, retry_advice: str, *, needs_session: bool) -> Unavailable | None:
         """Returns an error for the problem that currently keeps the manager from starting or the agent from connecting.
 
         Returns None if neither reports a problem, or if the manager may just be slow.
@@ -338,7 +339,7 @@ class ClusterNode:
         advice = (
             f"the node keeps trying: check that it can reach {', '.join(self.membership.managers)}, and {LOG_ADVICE}"
         )
-        return Unavailable(what, self.agent.last_error, f"{advice}. {_START_OVER}")
+        return Unavailable(what, self.agent.last_error, f"{advice}. {retry_advice}")
 
     def _is_manager_listening(self) -> bool:
         return self.manager is not None and self.manager.running and is_listening(self.manager_socket)
@@ -365,7 +366,7 @@ class ClusterNode:
             with contextlib.suppress(OSError):
                 self.manager.remove_bootstrap_file()
         if node.description.hostname != self.membership.hostname:
-            self._save(replace(self.membership, hostname=node.description.hostname))
+            self.save(replace(self.membership, hostname=node.description.hostname))
         desired_role = _ROLES.get(node.role or node.spec.desired_role)
         if desired_role is not None and desired_role is not self.identity.role:
             log.info("node.role_changing", desired=desired_role, current=self.identity.role)
@@ -375,9 +376,10 @@ class ClusterNode:
 
     def managers_changed(self, addresses: tuple[str, ...]) -> None:
         """Saves the manager addresses for use after a restart."""
-        self._save(replace(self.membership, managers=addresses))
+        self.save(replace(self.membership, managers=addresses))
 
-    def _save(self, membership: NodeMembership) -> None:
+    def save(self, membership: NodeMembership) -> None:
+        """Replaces the node's membership, also on disk. New addresses take effect when the node is started again."""
         self.membership = membership
         try:
             self._state.save(membership)

@@ -8,10 +8,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from orch_agent.host.cdi import Catalogue
+from orch_agent.host.interfaces import host_addresses
 from orch_agent.host.routes import host_routes
 from orch_images.host_platform import host_platform
 from orch_kernel import KernelError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
+from orch_model.host_check import check_address, check_system, read_host_files
 from orch_model.network.features import WIREGUARD
 from orch_network.host.features import node_features
 from orch_proto import objects_pb2 as objects
@@ -49,6 +51,18 @@ def _features(data_path_address: str) -> list[str]:
     except KernelError as error:
         log.warning("node.features_unknown", why=str(error))
         return []
+
+
+def host_findings(data_path_address: str, *, is_rootless: bool) -> list[objects.HostFinding]:
+    """Checks the host of a running node, and returns the findings for its description."""
+    findings = list(check_system(read_host_files(), is_rootless=is_rootless))
+    if data_path_address:
+        advice = "on that node, choose one of its own with `orch node set-address --advertise-addr ADDRESS`"
+        try:
+            findings += check_address(data_path_address, [each.address for each in host_addresses()], advice)
+        except KernelError as error:
+            log.warning("node.address_check_failed", why=str(error))
+    return [objects.HostFinding(**finding._asdict()) for finding in findings]
 
 
 def describe_node(

@@ -34,6 +34,8 @@ RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 
 IFF_UP = 1
+#: IFA_F_SECONDARY (for IPv6, IFA_F_TEMPORARY), IFA_F_DADFAILED and IFA_F_DEPRECATED.
+_IFA_F_TRANSIENT = 0x01 | 0x08 | 0x20
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_IFALIAS, IFLA_NET_NS_FD = 1, 3, 4, 18, 20, 28
 IFLA_GROUP = 27
 IFLA_NUM_TX_QUEUES, IFLA_NUM_RX_QUEUES = 31, 32
@@ -281,6 +283,8 @@ class Link:
     mtu: int
     is_up: bool
     alias: str = ""
+    #: The type of a virtual interface, such as "bridge". Empty for a network card.
+    kind: str = ""
 
 
 def list_links() -> Request:
@@ -295,7 +299,8 @@ def read_link(body: bytes) -> Link:
     name = attributes.get(IFLA_IFNAME, b"").rstrip(b"\0").decode()
     (mtu,) = _U32.unpack(attributes.get(IFLA_MTU, b"\0\0\0\0"))
     alias = attributes.get(IFLA_IFALIAS, b"").rstrip(b"\0").decode("utf-8", "replace")
-    return Link(index, name, attributes.get(IFLA_ADDRESS, b""), mtu, bool(flags & IFF_UP), alias)
+    kind = parse_attributes(attributes.get(IFLA_LINKINFO, b""), 0).get(IFLA_INFO_KIND, b"").rstrip(b"\0").decode()
+    return Link(index, name, attributes.get(IFLA_ADDRESS, b""), mtu, bool(flags & IFF_UP), alias, kind)
 
 
 def links_by_name(link: NetlinkSocket) -> dict[str, Link]:
@@ -321,6 +326,12 @@ def read_address(body: bytes) -> LinkAddress:
     _family, prefix_length, _flags, _scope, index = _IFADDR.unpack_from(body)
     attributes = parse_attributes(body, _IFADDR.size)
     return LinkAddress(index, attributes.get(IFA_LOCAL, attributes.get(IFA_ADDRESS, b"")), prefix_length)
+
+
+def is_primary_address(body: bytes) -> bool:
+    """Returns whether an rtnetlink address message describes an address that is meant to stay."""
+    _family, _prefix_length, flags, _scope, _index = _IFADDR.unpack_from(body)
+    return not flags & _IFA_F_TRANSIENT
 
 
 def list_routes(family: Family = IPV4) -> Request:

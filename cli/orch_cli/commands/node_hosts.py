@@ -158,6 +158,7 @@ class _Addition:
             report(shell, "already in this cluster")
             return await cluster.nodes.get(facts.daemon.node_id), False
         self._claim(shell, facts.hostname)
+        warn(*(f"{shell.name}: {finding}" for finding in facts.findings))
         if facts.daemon.version != VERSION:
             await install(shell)
         report(shell, f"joining through {facts.manager}")
@@ -277,6 +278,7 @@ class _Upgrade:
             why = f"its daemon does not answer on {shell.name}"
             raise CliError(f"cannot upgrade {name}", why, "correct its destination with --ssh, or reinstall it")
         refuse(f"cannot upgrade {name}", decisions.installation_refusals(facts, VERSION))
+        warn(*(f"{name}: {finding}" for finding in facts.findings))
         report(shell, f"{name} ({node_role(node)}) is to go from {node.description.engine.version} to {VERSION}")
 
     async def run(self) -> None:

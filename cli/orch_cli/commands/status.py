@@ -19,6 +19,7 @@ from orch_cli.output.routes import canary_table
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
 from orch_model.services.canary import awaits_promotion, next_steps, promotion_refusal
+from orch_model.status.host_problems import host_notes
 from orch_model.status.problem import duration
 from orch_proto.control_pb2 import EventLevel
 from orch_support.clock import now_unix_ms
@@ -51,10 +52,13 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         return _UNKNOWN
     status = max((int(each.severity) for each in problems), default=0)
     canaries = sorted(tables)
+    notes = [] if arguments.stack else host_notes(snapshot)
     if arguments.format == "json":
         document: dict[str, object] = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}
         if canaries:
             document["awaiting_promotion"] = canaries
+        if notes:
+            document["notes"] = notes
         print(json.dumps(document, ensure_ascii=False))
         return status
     if problems:
@@ -64,6 +68,8 @@ async def _run_status(arguments: argparse.Namespace) -> int:
         print_problems(problems)
     else:
         print(f"All is well with {arguments.stack}." if arguments.stack else "All is well.")
+    for text in notes:
+        print(f"\nNote: {escape_line(text)}")
     for name in canaries:
         print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.", *tables[name], sep="\n")
     return status

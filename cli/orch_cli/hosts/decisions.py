@@ -12,6 +12,7 @@ from orch_cli.errors import CliError
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.output.units import format_size
 from orch_model.compatibility import PREVIOUS_RELEASE, is_newer, stopped_managers, with_versions
+from orch_model.network.private_addresses import OUTSIDE_PRIVATE_NETWORK_ADVICE, is_private_address
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.objects_pb2 import Node
@@ -21,7 +22,6 @@ from orch_support.text import natural_key
 #: The node label that records the node's ssh destination. It can be trusted, because only administrators can set a
 #: node's labels.
 SSH_LABEL: Final = "orch.ssh"
-_OLDEST_RELEASES: Final = {"debian": "12", "ubuntu": "22.04"}
 _INSTALLATION_BYTES: Final = 10**9
 _CLOCK_OFFSET_S: Final = 60
 
@@ -68,21 +68,15 @@ def installation_refusals(facts: HostFacts, version: str) -> Iterator[Refusal]:
     """Yields the reasons why a version of orch cannot be installed on a host, such as an unsupported OS."""
     if is_newer(facts.installed, version):
         yield Refusal(f"it has orch {facts.installed}, which is newer than {version}", "use that version of orch")
-    if not _is_supported(facts) and not facts.installed:
+    has_apt = facts.distribution in ("debian", "ubuntu") or "debian" in facts.like
+    if not has_apt and not facts.installed:
         name = f"{facts.distribution} {facts.release}".strip() or "an unknown system"
-        yield Refusal(f"it runs {name}", "use Debian 12, Ubuntu 22.04 or later, or install orch there manually")
+        yield Refusal(f"it runs {name}", "use Debian or Ubuntu, or install orch there manually")
     if not facts.has_systemd:
         yield Refusal("it does not run systemd", "run deploy/install.sh --no-start there, and start orchd yourself")
     if facts.free_bytes is not None and facts.free_bytes < _INSTALLATION_BYTES:
         advice = f"make room for {format_size(_INSTALLATION_BYTES)}"
         yield Refusal(f"/opt has only {format_size(facts.free_bytes)} free", advice)
-
-
-def _is_supported(facts: HostFacts) -> bool:
-    oldest = _OLDEST_RELEASES.get(facts.distribution)
-    if oldest is None:
-        return "debian" in facts.like
-    return not facts.release or not is_newer(oldest, facts.release)
 
 
 def _membership_refusals(facts: HostFacts, cluster_id: str, nodes: Sequence[Node]) -> Iterator[Refusal]:
@@ -121,6 +115,7 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
         return
     if daemon.version != version:
         yield from installation_refusals(facts, version)
+    yield from (Refusal(each.why, each.advice) for each in facts.findings if not each.is_note)
     if facts.kernel_lacks:
         yield Refusal(f"its kernel lacks {', '.join(facts.kernel_lacks)}", "boot the distribution's standard kernel")
     if facts.clock_offset_s > _CLOCK_OFFSET_S:
@@ -135,7 +130,10 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
             yield Refusal(f"its host name {facts.hostname} belongs to node {node.id}", advice)
     if not facts.manager:
         addresses = ", ".join(node.manager.address for node in nodes if node.manager.address)
-        yield Refusal(f"it cannot connect to a manager ({addresses})", "allow TCP to that port and to the next one")
+        advice = "allow TCP to that port and to the next one"
+        if any(is_private_address(node.description.data_path_address) for node in nodes if is_manager(node)):
+            advice += f"; {OUTSIDE_PRIVATE_NETWORK_ADVICE}"
+        yield Refusal(f"it cannot connect to a manager ({addresses})", advice)
 
 
 def may_record_destination(node: Node, *, adds_managers: bool) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import shlex
 import time
 from collections.abc import Sequence
@@ -12,6 +13,8 @@ from google.protobuf import json_format
 
 from orch_cli.errors import CliError
 from orch_cli.hosts.shell import RootShell
+from orch_cli.output.escaping import escape_line
+from orch_model.host_check import HOST_FILES, Finding, check_system
 from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_rpc.addresses import parse_address
 
@@ -36,6 +39,7 @@ for name in nf_tables veth vxlan; do
   modprobe -qn $name || [ ! -e /proc/kallsyms ] || grep -q " ${{name}}_" /proc/kallsyms || lacks="$lacks $name"
 done 2>/dev/null
 echo "lacks=$lacks"
+for path in {" ".join(HOST_FILES)}; do echo "$path=$(base64 "$path" 2>/dev/null | tr -d '\\n')"; done
 echo "installed=$({ORCH} --version 2>/dev/null)"
 echo "daemon=$({ORCH} node info --format json 2>/dev/null | tr -d '\\n')"
 connects() {{ timeout 5 bash -c ': <"/dev/tcp/$0/$1"' "$@" 2>/dev/null; }}
@@ -57,6 +61,8 @@ class HostFacts:
     has_systemd: bool = True
     #: The kernel features that orch needs and the host lacks, such as ``vxlan``.
     kernel_lacks: tuple[str, ...] = ()
+    #: What the check that all nodes share has found.
+    findings: tuple[Finding, ...] = ()
     #: The free space in /opt, or None if it is not known.
     free_bytes: int | None = None
     #: A lower bound on the clock skew between the host and this machine.
@@ -86,6 +92,7 @@ async def read_facts(shell: RootShell, managers: Sequence[str] = ()) -> HostFact
     values = dict(line.split("=", 1) for line in lines if "=" in line)
     try:
         daemon = json_format.Parse(values["daemon"] or "{}", NodeInfoResponse(), ignore_unknown_fields=True)
+        files = {path: _decoded(values[path]) for path in HOST_FILES}
         return HostFacts(
             hostname=daemon.hostname or values["hostname"],
             distribution=values["distribution"],
@@ -93,6 +100,7 @@ async def read_facts(shell: RootShell, managers: Sequence[str] = ()) -> HostFact
             like=tuple(values["like"].split()),
             has_systemd="systemd" in values,
             kernel_lacks=tuple(values["lacks"].split()),
+            findings=tuple(check_system(files)),
             free_bytes=max(int(values["free"]), 0) * 1024 if values["free"] else None,
             clock_offset_s=max(asked_s - int(values["time"]), int(values["time"]) - time.time(), 0),
             manager=managers[int(values["manager"])] if "manager" in values else "",
@@ -102,3 +110,8 @@ async def read_facts(shell: RootShell, managers: Sequence[str] = ()) -> HostFact
         )
     except (LookupError, ValueError, OverflowError, json_format.ParseError) as error:
         raise CliError(f"cannot run the checks on {shell.name}", f"its answer is not valid: {error}") from error
+
+
+def _decoded(encoded: str) -> str:
+    """Decodes a file that the script has printed. Its lines are escaped, because findings quote them."""
+    return "\n".join(map(escape_line, base64.b64decode(encoded).decode(errors="replace").splitlines()))

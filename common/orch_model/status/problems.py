@@ -18,6 +18,7 @@ from orch_model.services.releases import is_paused_by_failure, is_rollback, is_s
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
+from orch_model.status.host_problems import host_problems
 from orch_model.status.pressure_problems import blocking_pressure, pressure_problems
 from orch_model.status.problem import (
     ClusterProblem,
@@ -118,6 +119,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *request_problems(snapshot, [*services, *pressures, *nodes.values()]),
         *_deploys(snapshot, services),
         *_reconcile_errors(snapshot),
+        *host_problems(snapshot),
         *_ignored_devices(snapshot),
         *_closed_firewalls(snapshot),
         *_uncopied_images(snapshot),

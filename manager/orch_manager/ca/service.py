@@ -179,6 +179,20 @@ class CAService(WebUiSessionService, CAServicer):
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
+    async def PrepareJoin(self, request: ca.PrepareJoinRequest, context: _Context) -> ca.PrepareJoinResponse:
+        """Tells a host with a valid join token the managers' addresses, and from where its call has arrived."""
+        del context
+        self._role_of_token(self._cluster(self._store), request.token)
+        nodes = self._store.find(Node, manages=True)
+        data_paths = {node.manager.address: node.description.data_path_address for node in nodes}
+        return ca.PrepareJoinResponse(
+            managers=[
+                ca.ManagerAddresses(advertise_address=address, data_path_address=data_paths[address])
+                for address in manager_addresses(nodes)
+            ],
+            caller_address=current_call().caller.address.rpartition(":")[0].strip("[]"),
+        )
+
     async def IssueNodeCertificate(
         self, request: ca.IssueNodeCertificateRequest, context: _Context
     ) -> ca.IssueNodeCertificateResponse:

@@ -48,6 +48,7 @@ SERVED_ON_OLD_FORM: Final = frozenset(
         # Nodes must still find the leader, and a lost manager must be replaceable.
         "Dispatcher/Attach",
         "CA/GetRootCertificate",
+        "CA/PrepareJoin",
         "Raft/GetDatastore",
     )
 )

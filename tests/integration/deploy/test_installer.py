@@ -13,6 +13,7 @@ import pytest
 from support.paths import ROOT
 
 UNIT = "etc/systemd/system/orchd.service"
+HOST_CHECK = "common/orch_model/host_check.py"
 SHARED = "man/man1/orch.1 bash-completion/completions/orch zsh/site-functions/_orch fish/vendor_completions.d/orch.fish"
 
 
@@ -32,6 +33,7 @@ def stage(tmp_path: Path) -> Path:
     for name in ("tools/build_hook.py", "tools/man_page.py", "requirements-dev.lock"):
         write(tmp_path / "source" / name)
     shutil.copy(ROOT / "pyproject.toml", tmp_path / "source")
+    write(tmp_path / "source" / HOST_CHECK, (ROOT / HOST_CHECK).read_text())
     write(tmp_path / "source/deploy/prepare-host.sh", f"echo {sys.executable}", 0o644)
     write(tmp_path / "opt/orch/venv/bin/python", f"#!/bin/sh\nenv >{tmp_path}/environment")
     for name in SHARED.split():

@@ -1,15 +1,18 @@
-"""``orch cluster init|join|info|leave``: creates, joins, describes and leaves a cluster."""
+"""``orch cluster init|join|info|leave``: creates, joins, describes and leaves a cluster.
+
+``orch node set-address`` is here too, because it changes the addresses that ``init`` and ``join`` have chosen.
+"""
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import orch
 from orch_cli.connection import connect, print_notice
-from orch_cli.errors import EXIT_OK, note, warn
+from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.datastore import add_client_certificate, add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
@@ -71,6 +74,7 @@ async def _run_init(arguments: argparse.Namespace) -> int:
             **addresses(arguments),
         )
     print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
+    _print_notes(response.notes)
     if response.worker_join_command:
         print("\nTo install orch on more hosts and add them, run:\n\n    orch node add USER@HOST ...")
         print("\nTo survive the loss of any one host, add the first two with --role manager.")
@@ -99,6 +103,22 @@ async def _run_join(arguments: argparse.Namespace) -> int:
         )
     role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
     print(f"This node ({response.node_id}) joined the cluster as a {role}.")
+    _print_notes(response.notes)
+    return EXIT_OK
+
+
+def _print_notes(notes: Iterable[str]) -> None:
+    """Prints what the daemon has to say about the host of a new node, and about its address."""
+    for text in notes:
+        print(f"\n{text}")
+
+
+async def _run_set_address(arguments: argparse.Namespace) -> int:
+    if not any(addresses(arguments).values()):
+        raise UsageError("cannot change the node's address", "none was given", "add --advertise-addr ADDRESS")
+    async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
+        new = await daemon.set_address(**addresses(arguments))
+    print(f"This node now advertises {new.advertise_address}, and its data-path address is {new.data_path_address}.")
     return EXIT_OK
 
 
@@ -254,5 +274,6 @@ def _counts(counts: Mapping[str, int]) -> str:
 
 INIT: Final = CommandHandler(_configure_init, _run_init)
 JOIN: Final = CommandHandler(_configure_join, _run_join)
+SET_ADDRESS: Final = CommandHandler(add_addresses, _run_set_address)
 INFO: Final = CommandHandler(_configure_info, _run_info)
 LEAVE: Final = CommandHandler(_configure_leave, _run_leave)

@@ -149,7 +149,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
             response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
-    print(_AFTER_RESTORE)
+    print(*response.notes, _AFTER_RESTORE, sep="\n")
     await _print_reminders(arguments)
     return EXIT_OK
 
@@ -229,6 +229,8 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
     else:
         moment = format_time(result.state_time_unix_ms)
         print(f"Restored cluster {result.cluster_id} as of {moment}, with this node as its only manager.", flush=True)
+        for text in result.notes:
+            print(text, flush=True)
     return result.node_id
 
 

@@ -66,10 +66,10 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
         import os, socket
         from orch_agent.daemon.addresses import node_addresses
         from orch_proto.daemon_pb2 import InitClusterRequest, JoinClusterRequest
-        server = socket.create_server(("", 2377), family=socket.AF_INET6, dualstack_ipv6=True)
+        server = socket.create_server(("", 2378), family=socket.AF_INET6, dualstack_ipv6=True)
         for remote, advertised, expected in (
             ("10.0.0.5", "10.0.0.5", "10.0.0.6"),
-            ("127.0.0.1", "127.0.0.1", "198.18.0.2"),
+            ("127.0.0.1", "127.0.0.1", "10.0.0.6"),
             ("many", "many", "10.0.0.6"),
             ("many", "10.9.0.5", "10.0.0.6"),
             ("many", "[fd00::6]:2377", "fd00::6"),
@@ -83,6 +83,7 @@ def test_a_joining_host_advertises_its_address_on_the_managers_network(tmp_path:
         assert (found.advertise.host, found.data_path) == ("own", "10.0.0.6"), found
         # gRPC must find the name too, although no name server answers.
         import grpc
+        server.close()
         listener = socket.create_server(("", 2378))
         listener.settimeout(10)
         connecting = grpc.channel_ready_future(grpc.insecure_channel("own:2378", [("grpc.enable_http_proxy", 0)]))

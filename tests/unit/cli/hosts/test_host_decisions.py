@@ -15,6 +15,7 @@ from orch_cli.hosts import decisions
 from orch_cli.hosts.facts import HostFacts
 from orch_cli.hosts.shell import root_shell, ssh_command
 from orch_model.compatibility import is_newer
+from orch_model.host_check import Finding
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node
@@ -22,6 +23,7 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from orch_support.errors import ExplainedError
 
 OLD, NEW = "0.9.0", "0.10.0"
+OLD_SYSTEM = Finding("distribution", "Ubuntu 22.04 is not supported", "upgrade the host")
 BARE = HostFacts("fresh", "debian", "12", free_bytes=10**10, manager="10.0.0.1:2377")
 
 
@@ -61,7 +63,7 @@ def upgrading(*nodes: Node, skip_down: bool = False, force: bool = False) -> str
     [
         {},
         {"distribution": "ubuntu", "release": "24.04"},
-        {"release": ""},
+        {"findings": (Finding("selinux", "SELinux is enforcing", "", is_note=True),)},
         {"distribution": "raspbian", "like": ("debian",)},
         {"distribution": "fedora", "installed": OLD},
         {"has_systemd": False, "free_bytes": 0, "daemon": NodeInfoResponse(version=NEW)},
@@ -76,8 +78,7 @@ def test_suitable_hosts_are_accepted(changes: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
-        ({"release": "11"}, "it runs debian 11"),
-        ({"distribution": "ubuntu", "release": "20.04", "like": ("debian",)}, "it runs ubuntu 20.04"),
+        ({"findings": (OLD_SYSTEM,)}, "Ubuntu 22.04"),
         ({"distribution": "alpine"}, "it runs alpine"),
         ({"has_systemd": False}, "systemd"),
         ({"kernel_lacks": ("vxlan",)}, "lacks vxlan"),
@@ -95,6 +96,11 @@ def test_suitable_hosts_are_accepted(changes: dict[str, Any]) -> None:
 def test_an_unsuitable_host_is_refused_with_its_cause(changes: dict[str, Any], cause: str) -> None:
     """Each check has its own message."""
     assert cause in joining(**changes)
+
+
+def test_a_node_on_an_unfit_host_can_still_be_upgraded() -> None:
+    """Otherwise one old host would hold up the upgrade of the whole cluster."""
+    assert list(decisions.installation_refusals(replace(BARE, installed=OLD, findings=(OLD_SYSTEM,)), NEW)) == []
 
 
 def test_managers_go_before_workers_and_the_leader_last_of_them() -> None:

@@ -1,0 +1,53 @@
+"""Turns what the nodes have found in the check of their hosts into the problems and notes of `orch status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from shlex import quote
+
+from orch_model.host_check import ADDRESS_SUBJECT
+from orch_model.status.problem import ClusterProblem, Severity, sentence
+from orch_model.status.snapshot import Snapshot
+from orch_proto.objects_pb2 import HostFinding
+from orch_support.text import natural_key
+
+
+def host_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
+    """Yields a problem for each reason why a node's host would be refused as a new node."""
+    for node_id, finding in _findings(snapshot):
+        if not _is_note(snapshot, finding):
+            name = snapshot.node_name(node_id)
+            is_address = finding.subject == ADDRESS_SUBJECT
+            yield ClusterProblem(
+                f"node/{node_id}/host/{finding.subject}",
+                Severity.WARNING,
+                "node",
+                name,
+                "cannot exchange overlay traffic with other nodes"
+                if is_address
+                else "does not meet orch's requirements",
+                finding.why,
+                sentence(finding.advice),
+                f"orch node inspect {quote(name)}",
+            )
+
+
+def host_notes(snapshot: Snapshot) -> list[str]:
+    """Returns a line for each finding that needs no action, such as SELinux, with the nodes that have reported it."""
+    names: dict[str, list[str]] = {}
+    for node_id, finding in _findings(snapshot):
+        if _is_note(snapshot, finding):
+            names.setdefault(f"{finding.why}: {finding.advice}", []).append(snapshot.node_name(node_id))
+    return [f"On {', '.join(sorted(nodes, key=natural_key))}, {text}." for text, nodes in sorted(names.items())]
+
+
+def _findings(snapshot: Snapshot) -> Iterator[tuple[str, HostFinding]]:
+    for node_id, node in snapshot.nodes.items():
+        for finding in node.description.host_findings:
+            if node_id not in snapshot.down:
+                yield node_id, finding
+
+
+def _is_note(snapshot: Snapshot, finding: HostFinding) -> bool:
+    # The only node of a cluster sends no overlay traffic, so its data-path address does not matter yet.
+    return finding.is_note or (finding.subject == ADDRESS_SUBJECT and len(snapshot.nodes) == 1)
