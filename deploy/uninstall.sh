@@ -126,6 +126,17 @@ remove_accepting_rules() {
   done
 }
 
+# orchd keeps the commands that remove the rules which it has added with ufw, firewall-cmd, iptables or nft.
+close_firewall() {
+  local command
+  if [ -f "$state/firewall-undo.sh" ]; then
+    while IFS= read -r command; do
+      sh -c "$command" </dev/null >/dev/null 2>&1 || echo "If your firewall still has this rule of orch's, remove it with: $command"
+    done <"$state/firewall-undo.sh"
+  fi
+  rm -f "$state"/firewall{.json,-undo.sh}
+}
+
 remove_kernel_state() {
   local target link
   # A disk that is mounted on the state directory, or on a directory directly in it, is the administrator's.
@@ -151,6 +162,7 @@ if [ -z "$stage" ]; then
   stop_daemon
   remove_processes
   remove_kernel_state
+  close_firewall
   if [ "$(readlink /run/docker.sock)" = /run/orch/docker.sock ]; then rm /run/docker.sock; fi
   rm -rf --one-file-system /run/orch /run/systemd/system/orchd.service.d
   # --force, because a playground's HAProxy may still run as this user.

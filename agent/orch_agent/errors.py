@@ -5,6 +5,7 @@ AgentError
 ├── LinkRefused   a local process returned an error
 ├── TaskFailure   a task cannot continue; carries the message and reason to report
 ├── CannotServe   the node cannot run HAProxy; carries the reason and what to do
+├── FirewallCommandFailed  a program of the host's firewall, such as ufw, has failed
 ├── HaproxyError  HAProxy does not answer, or refuses a command (CommandRefused)
 └── RelayFailed   a relayed call cannot be served; carries the name of a gRPC status code
     └── HelperDied  a helper process has ended without a result or a failure
@@ -22,6 +23,10 @@ from orch_support.errors import AdvisedError
 
 class AgentError(Exception):
     """The base class of the agent's exceptions."""
+
+
+class FirewallCommandFailed(AgentError):
+    """Raised when a command that reads or changes the host's firewall fails."""
 
 
 class LinkLost(AgentError):

@@ -154,6 +154,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "inspect": Subcommand("inspect:NODE", "Show details of nodes"),
             "add": Subcommand("node_hosts:ADD", "Install orch on hosts through ssh, and join them to the cluster"),
             "upgrade": Subcommand("node_hosts:UPGRADE", "Upgrade all nodes to this version, one at a time"),
+            "firewall": Subcommand(
+                "node_firewall:FIREWALL", "Show or open the ports that a host's firewall must let in"
+            ),
             "update": Subcommand("node:UPDATE", "Change a node's labels, availability or name"),
             "drain": Subcommand("node:DRAIN", "Move all tasks off nodes"),
             "activate": Subcommand("node:ACTIVATE", "Let nodes accept tasks again"),

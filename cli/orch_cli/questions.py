@@ -17,6 +17,11 @@ def add_yes_option(parser: argparse.ArgumentParser, action: str) -> None:
     parser.add_argument("-y", "--yes", action="store_true", help=f"do not ask before {action}")
 
 
+def can_ask() -> bool:
+    """Returns whether there is a terminal on which to ask a question."""
+    return bool(sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())
+
+
 def ask(question: str, what: str, why: str, flags: str = "--yes") -> bool:
     """Asks a question on the terminal, and returns whether the answer is yes.
 
@@ -29,7 +34,7 @@ def ask(question: str, what: str, why: str, flags: str = "--yes") -> bool:
     Raises:
         CliError: there is no terminal.
     """
-    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+    if not can_ask():
         raise CliError(what, why, f"there is no terminal to ask for confirmation; to confirm, add {flags}")
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     # Use the default SIGINT handler, because the event loop's would act on Ctrl-C only after the answer.

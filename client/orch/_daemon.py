@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import AbstractContextManager, asynccontextmanager
 from typing import BinaryIO, Final
 
@@ -157,6 +157,20 @@ class Daemon:
         request = daemon.LeaveClusterRequest(force=force)
         with rpc_errors("leave the cluster"):
             return tuple((await self._connection.daemon.LeaveCluster(request, timeout=_LEAVE_TIMEOUT_S)).notes)
+
+    async def firewall(self, *, open_keys: Iterable[str] = (), remove: bool = False) -> daemon.HostFirewallResponse:
+        """Returns what the host's firewall must let in, with the commands that open it. By default, it changes nothing.
+
+        Args:
+            open_keys: the openings to open first, by the `key` that an earlier call has returned.
+            remove: instead, close all that orch has opened.
+
+        Raises:
+            FailedPrecondition: a program of the firewall has failed. The error lists the commands to run by hand.
+        """
+        request = daemon.HostFirewallRequest(open=open_keys, remove=remove)
+        with rpc_errors("configure the firewall"), self._waiting_for("the firewall"):
+            return await self._connection.daemon.HostFirewall(request, timeout=None)
 
     async def unlock(self, key: str) -> None:
         """Starts a locked manager with the key from `ClusterHandle.unlock_key`."""

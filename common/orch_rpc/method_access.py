@@ -376,6 +376,13 @@ _ROWS: Final = (
     _write("Daemon/RecoverCluster", Callers.ADMINS, "recover the cluster", _HERE),
     _write("Daemon/RestoreCluster", Callers.LOCAL, "restore the cluster from a backup", _HERE),
     _write("Daemon/RestoreFromTarget", Callers.LOCAL, "restore the cluster from a backup target", _HERE),
+    _write(
+        "Daemon/HostFirewall",
+        Callers.ADMINS,
+        "configure this host's firewall",
+        _HERE,
+        is_write=lambda request: bool(request.open or request.remove),
+    ),
     _write("Daemon/Shutdown", Callers.LOCAL, "shut down this node", _HERE),
     # ---- Health --------------------------------------------------------------------------------------
     _read(

@@ -246,7 +246,10 @@ def _server_certificate(address: Address, what: str) -> str:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    advice = f"check the address and the firewall: joining nodes connect to port {address.port}"
+    advice = (
+        f"check the address and the firewall: joining nodes connect to port {address.port}. "
+        "To open the manager's own firewall, run there: orch node firewall --apply"
+    )
     try:
         with (
             socket.create_connection((address.host, address.port), timeout=_CONNECT_TIMEOUT_S) as connection,

@@ -182,6 +182,7 @@ class IssueNodeCertificateRequest(_message.Message):
     PREVIOUS_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    SOURCE_ADDRESSES_FIELD_NUMBER: _builtins.int
     csr_pem: _builtins.bytes
     token: _builtins.str
     availability: _specs_pb2.NodeAvailability.ValueType
@@ -192,6 +193,10 @@ class IssueNodeCertificateRequest(_message.Message):
     hostname: _builtins.str
     version: _builtins.str
     """The node's version of orch."""
+    @_builtins.property
+    def source_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `NodeDescription.source_addresses`. The managers' firewalls must know them before the node connects."""
+
     def __init__(
         self,
         *,
@@ -201,10 +206,11 @@ class IssueNodeCertificateRequest(_message.Message):
         previous_certificate_pem: _builtins.bytes = ...,
         hostname: _builtins.str = ...,
         version: _builtins.str = ...,
+        source_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability", b"availability", "csr_pem", b"csr_pem", "hostname", b"hostname", "previous_certificate_pem", b"previous_certificate_pem", "token", b"token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability", b"availability", "csr_pem", b"csr_pem", "hostname", b"hostname", "previous_certificate_pem", b"previous_certificate_pem", "source_addresses", b"source_addresses", "token", b"token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -620,6 +620,107 @@ class RestoreProgress(_message.Message):
 Global___RestoreProgress: _TypeAlias = RestoreProgress  # noqa: Y015
 
 @_typing.final
+class HostFirewallRequest(_message.Message):
+    """Without any field set, the request changes nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPEN_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    remove: _builtins.bool
+    """Remove all rules that orch has added, and withdraw all consent."""
+    @_builtins.property
+    def open(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The `FirewallOpening.key` of each opening that the administrator agrees to."""
+
+    def __init__(
+        self,
+        *,
+        open: _abc.Iterable[_builtins.str] | None = ...,
+        remove: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["open", b"open", "remove", b"remove"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostFirewallRequest: _TypeAlias = HostFirewallRequest  # noqa: Y015
+
+@_typing.final
+class HostFirewallResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIREWALLS_FIELD_NUMBER: _builtins.int
+    OPENINGS_FIELD_NUMBER: _builtins.int
+    RAN_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def firewalls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The firewalls that keep out traffic that the node needs, such as "ufw". Empty if the host has none."""
+
+    @_builtins.property
+    def openings(self) -> _containers.RepeatedCompositeFieldContainer[Global___FirewallOpening]: ...
+    @_builtins.property
+    def ran(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The shell commands that this call has run."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What else the administrator should know about this host's firewall."""
+
+    def __init__(
+        self,
+        *,
+        firewalls: _abc.Iterable[_builtins.str] | None = ...,
+        openings: _abc.Iterable[Global___FirewallOpening] | None = ...,
+        ran: _abc.Iterable[_builtins.str] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["firewalls", b"firewalls", "notes", b"notes", "openings", b"openings", "ran", b"ran"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostFirewallResponse: _TypeAlias = HostFirewallResponse  # noqa: Y015
+
+@_typing.final
+class FirewallOpening(_message.Message):
+    """One kind of traffic that the host's firewall must let in."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    IS_OPEN_FIELD_NUMBER: _builtins.int
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """"nodes", "join", "routes", "tasks", or a name for one published port."""
+    description: _builtins.str
+    """The ports and their purpose, such as "8080/tcp for shop_web"."""
+    is_open: _builtins.bool
+    @_builtins.property
+    def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The shell commands that are still needed."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        description: _builtins.str = ...,
+        is_open: _builtins.bool = ...,
+        commands: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "description", b"description", "is_open", b"is_open", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FirewallOpening: _TypeAlias = FirewallOpening  # noqa: Y015
+
+@_typing.final
 class ShutdownRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

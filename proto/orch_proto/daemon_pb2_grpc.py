@@ -85,6 +85,11 @@ class DaemonStub:
                 request_serializer=orch__proto_dot_daemon__pb2.RestoreFromTargetRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_daemon__pb2.RestoreProgress.FromString,
                 _registered_method=True)
+        self.HostFirewall = channel.unary_unary(
+                '/orch.v1.Daemon/HostFirewall',
+                request_serializer=orch__proto_dot_daemon__pb2.HostFirewallRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_daemon__pb2.HostFirewallResponse.FromString,
+                _registered_method=True)
         self.Shutdown = channel.unary_unary(
                 '/orch.v1.Daemon/Shutdown',
                 request_serializer=orch__proto_dot_daemon__pb2.ShutdownRequest.SerializeToString,
@@ -164,6 +169,13 @@ class DaemonServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HostFirewall(self, request, context):
+        """Lists what the host's firewall must let in, and opens or closes it (decision 110).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Shutdown(self, request, context):
         """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state.
         """
@@ -223,6 +235,11 @@ def add_DaemonServicer_to_server(servicer, server):
                     servicer.RestoreFromTarget,
                     request_deserializer=orch__proto_dot_daemon__pb2.RestoreFromTargetRequest.FromString,
                     response_serializer=orch__proto_dot_daemon__pb2.RestoreProgress.SerializeToString,
+            ),
+            'HostFirewall': grpc.unary_unary_rpc_method_handler(
+                    servicer.HostFirewall,
+                    request_deserializer=orch__proto_dot_daemon__pb2.HostFirewallRequest.FromString,
+                    response_serializer=orch__proto_dot_daemon__pb2.HostFirewallResponse.SerializeToString,
             ),
             'Shutdown': grpc.unary_unary_rpc_method_handler(
                     servicer.Shutdown,
@@ -500,6 +517,33 @@ class Daemon:
             '/orch.v1.Daemon/RestoreFromTarget',
             orch__proto_dot_daemon__pb2.RestoreFromTargetRequest.SerializeToString,
             orch__proto_dot_daemon__pb2.RestoreProgress.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HostFirewall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Daemon/HostFirewall',
+            orch__proto_dot_daemon__pb2.HostFirewallRequest.SerializeToString,
+            orch__proto_dot_daemon__pb2.HostFirewallResponse.FromString,
             options,
             channel_credentials,
             insecure,

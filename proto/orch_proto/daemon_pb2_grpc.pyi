@@ -53,6 +53,8 @@ class DaemonStub:
     """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
     needs. If this node is already a manager of that cluster, the call only loads the missing images.
     """
+    HostFirewall: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.HostFirewallRequest, _daemon_pb2.HostFirewallResponse]
+    """Lists what the host's firewall must let in, and opens or closes it (decision 110)."""
     Shutdown: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ShutdownRequest, _daemon_pb2.ShutdownResponse]
     """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state."""
 
@@ -80,6 +82,8 @@ class DaemonAsyncStub(DaemonStub):
     """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
     needs. If this node is already a manager of that cluster, the call only loads the missing images.
     """
+    HostFirewall: _aio.UnaryUnaryMultiCallable[_daemon_pb2.HostFirewallRequest, _daemon_pb2.HostFirewallResponse]  # type: ignore[assignment]
+    """Lists what the host's firewall must let in, and opens or closes it (decision 110)."""
     Shutdown: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ShutdownRequest, _daemon_pb2.ShutdownResponse]  # type: ignore[assignment]
     """Stops the daemon. With `remove_everything`, it also removes the node's tasks, networks and kernel state."""
 
@@ -164,6 +168,14 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
         needs. If this node is already a manager of that cluster, the call only loads the missing images.
         """
+
+    @_abc_1.abstractmethod
+    def HostFirewall(
+        self,
+        request: _daemon_pb2.HostFirewallRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.HostFirewallResponse, _abc.Awaitable[_daemon_pb2.HostFirewallResponse]]:
+        """Lists what the host's firewall must let in, and opens or closes it (decision 110)."""
 
     @_abc_1.abstractmethod
     def Shutdown(

@@ -1346,6 +1346,8 @@ class EndpointBatch(_message.Message):
     REMOVED_PEERS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     RENUMBERING_FIELD_NUMBER: _builtins.int
+    NODE_ADDRESSES_FIELD_NUMBER: _builtins.int
+    REMOVED_NODE_ADDRESSES_FIELD_NUMBER: _builtins.int
     topic: _builtins.int
     after: _builtins.int
     """The version of the topic to which this delta applies. Absent in a snapshot, which replaces the topic. An update
@@ -1388,6 +1390,14 @@ class EndpointBatch(_message.Message):
         copies them from that topic, and gives them these new handles.
         """
 
+    @_builtins.property
+    def node_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses from which nodes connect to each other, for the hosts' firewalls. They have a topic of their own,
+        to which all nodes subscribe.
+        """
+
+    @_builtins.property
+    def removed_node_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1404,10 +1414,12 @@ class EndpointBatch(_message.Message):
         removed_peers: _abc.Iterable[_builtins.str] | None = ...,
         digest: _builtins.str = ...,
         renumbering: Global___Renumbering | None = ...,
+        node_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        removed_node_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "renumbering", b"renumbering"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "digest", b"digest", "nodes", b"nodes", "peers", b"peers", "removed", b"removed", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "renumbering", b"renumbering", "rows", b"rows", "services", b"services", "states", b"states", "topic", b"topic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "digest", b"digest", "node_addresses", b"node_addresses", "nodes", b"nodes", "peers", b"peers", "removed", b"removed", "removed_node_addresses", b"removed_node_addresses", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "renumbering", b"renumbering", "rows", b"rows", "services", b"services", "states", b"states", "topic", b"topic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
     _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015

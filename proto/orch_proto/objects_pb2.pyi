@@ -784,6 +784,7 @@ class NodeDescription(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     ENGINE_FIELD_NUMBER: _builtins.int
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
+    SOURCE_ADDRESSES_FIELD_NUMBER: _builtins.int
     FEATURES_FIELD_NUMBER: _builtins.int
     POLICIES_FIELD_NUMBER: _builtins.int
     DATA_PATH_KEY_FIELD_NUMBER: _builtins.int
@@ -822,6 +823,10 @@ class NodeDescription(_message.Message):
     def resources(self) -> _types_pb2.Resources: ...
     @_builtins.property
     def engine(self) -> Global___EngineDescription: ...
+    @_builtins.property
+    def source_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The node's other addresses from which it connects to managers, if it reaches them through several networks."""
+
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Network features, such as "macvlan", "wireguard" or "link:eth0" (`orch_model.network.features`)."""
@@ -868,6 +873,7 @@ class NodeDescription(_message.Message):
         resources: _types_pb2.Resources | None = ...,
         engine: Global___EngineDescription | None = ...,
         data_path_address: _builtins.str = ...,
+        source_addresses: _abc.Iterable[_builtins.str] | None = ...,
         features: _abc.Iterable[_builtins.str] | None = ...,
         policies: _abc.Iterable[_builtins.str] | None = ...,
         data_path_key: _builtins.bytes = ...,
@@ -886,7 +892,7 @@ class NodeDescription(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

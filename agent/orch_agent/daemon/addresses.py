@@ -14,6 +14,7 @@ from orch_agent.host.interfaces import cluster_addresses, host_addresses
 from orch_agent.host.membership import NodeMembership
 from orch_model.host_check import check_address
 from orch_model.network.private_addresses import TUNNEL_GUIDE
+from orch_proto import defaults
 from orch_proto.daemon_pb2 import JoinClusterRequest
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
@@ -129,6 +130,13 @@ def default_route_address() -> str:
     """Returns the source address of the host's default route, or the loopback address if there is none."""
     # These addresses are reserved for documentation (RFC 5737, RFC 3849), so they should match only the default route.
     return source_address("192.0.2.1") or source_address("2001:db8::1") or "127.0.0.1"
+
+
+def source_addresses(managers: Sequence[str], *, resolves_names: bool = True) -> list[str]:
+    """Returns the local IP addresses from which this host connects to managers. `resolves_names` may block on DNS."""
+    known = (each for each in map(parse_address, managers) if resolves_names or not _is_name(each))
+    sources = {source_address(resolved.host) for each in known for resolved in _resolve(each)}
+    return sorted(filter(None, sources))[: defaults.NODE_SOURCE_ADDRESSES]
 
 
 def _route_to_manager(request: AddressRequest, managers: Sequence[str]) -> str:

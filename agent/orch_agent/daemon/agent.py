@@ -13,6 +13,7 @@ from typing import Protocol
 import grpc
 
 from orch_agent.assignments import AssignedObjects
+from orch_agent.daemon.addresses import source_addresses
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.parts.calls import create_call_handler, create_relay
 from orch_agent.daemon.parts.image_jobs import ImageJobs
@@ -21,6 +22,8 @@ from orch_agent.daemon.parts.stores import NodeStores
 from orch_agent.daemon.parts.tasks import create_task_context
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.firewall.monitor import OpeningsMonitor
+from orch_agent.firewall.openings import HostOpenings
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.host.capacity import memory_cgroups, read_disks, read_memory
 from orch_agent.host.description import describe_node, host_findings
@@ -69,6 +72,8 @@ class NodeEvents(Protocol):
 
     The agent reads the node's role and certificate expiry from it, and passes it the leader's updates about the node.
     """
+
+    membership: NodeMembership
 
     @property
     def certificate_expiry_unix_ms(self) -> int:
@@ -149,6 +154,15 @@ class Agent:
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network.connected
+        self.openings = OpeningsMonitor(
+            HostOpenings(options.state_dir, is_automatic=options.firewall),
+            self._network_link,
+            membership=lambda: node.membership,
+            is_manager=lambda: node.is_manager,
+            assigned=self._assigned_objects,
+            published=self._network.sync.published,
+        )
+        self._worker.on_assigned = self.openings.assignments_changed
         self._stats = StatsReader(self._runtime)
         self._usage = UsageRecorder(
             self._runtime, self._worker.controllers, options.state_dir / "usage", self._network.traffic.take_counts
@@ -278,6 +292,7 @@ class Agent:
                 group.create_task(watch_routes(self._session.resend_description))
                 group.create_task(self._cdi.watch(self._session.resend_description))
                 group.create_task(self._network.data_path.watch(self._session.resend_description))
+                group.create_task(self.openings.run())
                 peers = PeerMonitor(self._network.sync.peers, self._network.sync.set_unresponsive_peers)
                 group.create_task(peers.watch())
                 group.create_task(peers.watch_silent(self._network.sync.set_lost_peers))
@@ -405,6 +420,8 @@ class Agent:
             addresses.append(self._membership.advertise_address)
         if self._managers.update(addresses):
             self._events.managers_changed(self._managers.addresses)
+            self.openings.assignments_changed()
+            self._session.resend_description()  # A new manager may be reached from another address.
 
     def node_changed(self, node: objects.Node) -> None:
         """Handles an update of this node's Node object. Any effect on tasks arrives as assignments."""
@@ -461,6 +478,8 @@ class Agent:
             cdi=self._cdi.catalogue,
         )
         description.host_findings.extend(host_findings(description.data_path_address, is_rootless=options.is_rootless))
+        sources = source_addresses(self._managers.addresses, resolves_names=False)
+        description.source_addresses.extend(each for each in sources if each != description.data_path_address)
         description.btrfs_problem = self._pool_monitor.problem
         description.resource_pressures.extend(self._pressure_monitor.pressures)
         for pressure in description.resource_pressures:

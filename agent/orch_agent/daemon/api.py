@@ -16,6 +16,8 @@ from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.daemon.manager_state import StateBackup
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.target_restore import CANNOT_RESTORE, TargetReader
+from orch_agent.firewall.needs import NodeFacts
+from orch_agent.firewall.openings import HostOpenings
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_agent.local_control.scope import is_event_visible
@@ -24,6 +26,7 @@ from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.version import VERSION
+from orch_rpc.addresses import parse_address
 from orch_rpc.backups import read_backup
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -177,6 +180,21 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         else:
             result.node_id = member.membership.node_id
         yield daemon.RestoreProgress(result=result)
+
+    async def HostFirewall(self, request: daemon.HostFirewallRequest, context: _Context) -> daemon.HostFirewallResponse:  # noqa: N802, ARG002
+        """Lists what the host's firewall must let in, after opening or closing it as requested."""
+        options = self._options
+        if options.is_rootless:
+            reason = "this orchd runs without root, so it can neither read nor change the firewall"
+            raise InvalidArgument("cannot configure the firewall", reason, "open the published ports yourself")
+        if (member := self._node.member) is not None:
+            monitor = member.agent.openings
+            return await (monitor.close() if request.remove else monitor.open(request.open))
+        openings = HostOpenings(options.state_dir, is_automatic=options.firewall)
+        if request.remove:
+            return await asyncio.to_thread(openings.close)
+        facts = NodeFacts(manager_port=parse_address(options.listen_address).port)
+        return await asyncio.to_thread(openings.open, request.open, facts)
 
     async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:  # noqa: N802, ARG002
         """Stops the daemon."""

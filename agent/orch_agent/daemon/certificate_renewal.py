@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from orch_agent.daemon.addresses import source_addresses
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
@@ -84,19 +85,29 @@ async def join(
         hostname=hostname,
         version=VERSION,
     )
+    response = await _request_certificate(manager, root, request)
+    sources = await asyncio.to_thread(source_addresses, response.manager_addresses)
+    if set(sources).difference(await asyncio.to_thread(source_addresses, [str(manager)])):
+        # The host has joined through one network, but will connect to the managers through another.
+        request.source_addresses.extend(sources)
+        response = await _request_certificate(manager, root, request)
+    identity = _parse_identity(response, key)
+    return JoinResult(identity, tuple(dict.fromkeys((str(manager), *response.manager_addresses))))
+
+
+async def _request_certificate(
+    manager: Address, root: bytes, request: ca.IssueNodeCertificateRequest
+) -> ca.IssueNodeCertificateResponse:
     for attempt in range(1, _JOIN_ATTEMPTS + 1):
         try:
             async with joining_channel(manager, root) as channel:
                 with rpc_errors(f"join through {manager}"):
-                    response = await CAStub(channel).IssueNodeCertificate(request, timeout=_CALL_TIMEOUT_S)
+                    return await CAStub(channel).IssueNodeCertificate(request, timeout=_CALL_TIMEOUT_S)
         except Unavailable as error:
             if attempt == _JOIN_ATTEMPTS:
                 raise
             log.warning("join.retrying", manager=manager, why=error)
             await asyncio.sleep(_RETRY_FIRST_S)
-            continue
-        identity = _parse_identity(response, key)
-        return JoinResult(identity, tuple(dict.fromkeys((str(manager), *response.manager_addresses))))
     raise AssertionError("the last attempt returns or raises")
 
 

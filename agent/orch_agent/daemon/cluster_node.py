@@ -23,6 +23,7 @@ from orch_agent.daemon.manager_process import LOG_ADVICE, ManagerRunner, Manager
 from orch_agent.daemon.manager_state import erase_state
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
+from orch_agent.firewall.openings import HostOpenings
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.web_ui_socket import WebUiSocket
 from orch_agent.host.membership import NodeMembership, NodeStateFile
@@ -232,6 +233,7 @@ class ClusterNode:
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
         notes += await self.agent.release_pool()
+        notes += await self._close_firewall()
         if is_last_manager:
             notes += await erase_state(self._options.state_dir)
         obsolete = ["manager", "uploads", "finished-jobs", "usage"]
@@ -248,6 +250,21 @@ class ClusterNode:
         for directory in ("tasks", "runtime", "network"):
             await asyncio.to_thread(shutil.rmtree, self._options.run_dir / directory, ignore_errors=True)
         return notes
+
+    async def _close_firewall(self) -> list[str]:
+        """Removes what orch has opened in the host's firewall, because the consent was given for this cluster."""
+        openings = HostOpenings(self._options.state_dir, is_automatic=self._options.firewall)
+        if not self._options.firewall:
+            return (
+                ["to close the ports that orch has opened, run: orch node firewall --remove"]
+                if openings.record.rules
+                else []
+            )
+        try:
+            closed = await asyncio.to_thread(openings.close)
+        except (FailedPrecondition, OSError) as error:
+            return [str(error)]
+        return ["orch has removed its rules from this host's firewall"] if closed.ran else []
 
     # ---- waiting for the manager -------------------------------------------------------------------
 
@@ -337,7 +354,8 @@ class ClusterNode:
         if is_only_manager and not await self._is_manager_responsive():
             return None
         advice = (
-            f"the node keeps trying: check that it can reach {', '.join(self.membership.managers)}, and {LOG_ADVICE}"
+            f"the node keeps trying: check that it can reach {', '.join(self.membership.managers)}, and {LOG_ADVICE}. "
+            "If a manager has a firewall, run there: orch node firewall --apply"
         )
         return Unavailable(what, self.agent.last_error, f"{advice}. {retry_advice}")
 

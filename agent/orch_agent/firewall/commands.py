@@ -1,13 +1,12 @@
-"""Writes the shell commands that open ports in this host's firewall."""
+"""Writes the shell commands that open ports in this host's firewall, for the messages about a closed port."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import closing
 
+from orch_agent.firewall.detection import detect_firewalls
+from orch_agent.firewall.needs import port_rules
 from orch_agent.firewall.ports import IncomingPort
-from orch_network import limits
-from orch_network.kernel.nftables import Nftables
 
 
 def opening_commands(ports: Iterable[IncomingPort]) -> list[str]:
@@ -18,15 +17,4 @@ def opening_commands(ports: Iterable[IncomingPort]) -> list[str]:
     Raises:
         KernelError: the host's nftables chains cannot be read.
     """
-    with closing(Nftables()) as nftables:
-        chains = nftables.all_chains()
-    if not any(listed.chain.name == "ufw-user-input" for listed in chains):
-        return []
-    commands = []
-    for port in ports:
-        commands.append(f"ufw allow {port.port}/{port.protocol}")
-        if port.is_forwarded:
-            commands.append(
-                f"ufw route allow out on {limits.UPLINK_PREFIX}+ to any port {port.port} proto {port.protocol}"
-            )
-    return commands
+    return [rule.add for rule in port_rules(ports, detect_firewalls(uses_mark=False))]

@@ -64,6 +64,8 @@ class Worker:
         self.on_removed: Callable[[objects.Task], None] = lambda _task: None
         #: Called with the old and the new version of each task that the leader changes.
         self.on_updated: Callable[[objects.Task, objects.Task], None] = lambda _old, _new: None
+        #: Called after each assignment set.
+        self.on_assigned: Callable[[], None] = lambda: None
         #: Tasks that are orphaned or no longer assigned, and may not have stopped yet.
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
@@ -142,6 +144,7 @@ class Worker:
             self._records.set_policy(received.policy)
             if quotas_changed:
                 self._group.create_task(self._send_quotas())
+        self.on_assigned()
         if delta.complete:
             self._lost_at_s = None
         confirm = received.results_in if received.confirm else ""

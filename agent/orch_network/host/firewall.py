@@ -50,7 +50,16 @@ def filters_incoming(nftables: Nftables) -> bool:
     """
     if has_legacy_filter(nftables.family):
         return True
-    return any(_drops(nftables, listed, _catch_all_rules) for listed in _other_base_chains(nftables, [Hook.INPUT]))
+    return bool(default_drop_chains(nftables, [Hook.INPUT]))
+
+
+def default_drop_chains(nftables: Nftables, hooks: Sequence[Hook]) -> list[ListedChain]:
+    """Returns other programs' base chains at these hooks that drop or reject whatever they do not accept.
+
+    Raises:
+        KernelError: The host's rules could not be read.
+    """
+    return [listed for listed in _other_base_chains(nftables, hooks) if _drops(nftables, listed, _catch_all_rules)]
 
 
 def dropping_chains(nftables: Nftables, hook: Hook) -> list[str]:

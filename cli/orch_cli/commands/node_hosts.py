@@ -16,12 +16,15 @@ from orch_cli.handler import CommandHandler
 from orch_cli.hosts import decisions
 from orch_cli.hosts.decisions import SSH_LABEL, is_manager
 from orch_cli.hosts.facts import ORCH, SYSTEM_HOST, read_facts
+from orch_cli.hosts.firewall import agrees, apply_command, closed_openings, offer_on_manager, remote_firewall
 from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_host
 from orch_cli.hosts.steps import check_schema_migration, install, refuse, report, settled_view, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
+from orch_cli.questions import add_yes_option
 from orch_model.nodes import node_role
 from orch_proto.ca_pb2 import JoinTokensResponse
+from orch_proto.daemon_pb2 import HostFirewallResponse
 from orch_proto.objects_pb2 import Node
 from orch_proto.version import VERSION
 from orch_support.cancellation import TaskGroup
@@ -60,6 +63,7 @@ def _configure_add(parser: argparse.ArgumentParser) -> None:
         "--role", choices=("worker", "manager"), default="worker", help="role of the new nodes (default: worker)"
     )
     add_availability(parser)
+    add_yes_option(parser, "opening ports in the firewalls of the hosts and of the manager")
 
 
 async def _run_add(arguments: argparse.Namespace) -> int:
@@ -73,6 +77,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
             if running not in ("", VERSION):
                 why = f"this is orch {VERSION}, but manager {node.description.hostname} runs {running}"
                 raise CliError("cannot add nodes", why, "use that version, or run `orch node upgrade` with the newer")
+        await offer_on_manager(arguments.host, yes=arguments.yes)
         shells: list[RootShell] = []
 
         async def log_in(destination: str) -> None:
@@ -80,9 +85,7 @@ async def _run_add(arguments: argparse.Namespace) -> int:
 
         for destination in destinations:
             await _succeeds(log_in(destination))
-        async with TaskGroup() as group:
-            results = [group.create_task(_succeeds(addition.add(shell))) for shell in shells]
-        ready = [shell.name for shell, result in zip(shells, results, strict=True) if result.result()]
+        ready = await addition.add_all(shells, yes=arguments.yes)
         if arguments.role == "manager":
             warn(*(await cluster.cluster.info()).warnings)
     failed = [each for each in destinations if each not in ready]
@@ -102,6 +105,29 @@ class _Addition:
         self._permits = asyncio.Semaphore(_PARALLEL_HOSTS)
         #: Maps each case-folded host name to the ssh destination that reported it, to detect two hosts with one name.
         self._names: dict[str, str] = {}
+        #: The firewalls that were closed in the first round, by ssh destination.
+        self._firewalls: dict[str, HostFirewallResponse] = {}
+
+    async def add_all(self, shells: list[RootShell], *, yes: bool) -> list[str]:
+        """Adds hosts in parallel, and returns the names of those that are ready.
+
+        Hosts with a closed firewall join in a second round, so that no progress message interrupts the questions.
+        """
+        ready = [name for name in await self._add_together(shells) if name not in self._firewalls]
+        postponed = [shell for shell in shells if shell.name in self._firewalls]
+        asked = [shell for shell in postponed if await _succeeds(self._offer_to_open(shell, yes=yes))]
+        return ready + await self._add_together(asked)
+
+    async def _add_together(self, shells: list[RootShell]) -> list[str]:
+        async with TaskGroup() as group:
+            results = {shell.name: group.create_task(_succeeds(self.add(shell))) for shell in shells}
+        return [name for name, result in results.items() if result.result()]
+
+    async def _offer_to_open(self, shell: RootShell, *, yes: bool) -> None:
+        firewall = self._firewalls[shell.name]
+        if agrees(firewall, closed_openings(firewall), shell.name, apply_command(shell.name), yes=yes):
+            await remote_firewall(shell, "--apply")
+            report(shell, "opened the firewall")
 
     async def add(self, shell: RootShell) -> None:
         """Installs orch on a host, joins the host to the cluster, and waits until its node is ready.
@@ -110,7 +136,10 @@ class _Addition:
         """
         try:
             async with self._permits:
-                node, is_new = await self._join(shell)
+                joined = await self._join(shell)
+            if joined is None:
+                return
+            node, is_new = joined
             self._claim(shell, node.description.hostname)
             if decisions.may_record_destination(node, adds_managers=self._role == "manager"):
                 await self._record_destination(shell.name, node, is_new=is_new)
@@ -141,11 +170,12 @@ class _Addition:
             why = f"{other} has the host name {hostname} too"
             raise CliError(f"cannot add {shell.name}", why, "rename one with hostnamectl")
 
-    async def _join(self, shell: RootShell) -> tuple[Node, bool]:
+    async def _join(self, shell: RootShell) -> tuple[Node, bool] | None:
         """Installs orch on a host and joins the host to the cluster, unless it is already a member.
 
         Returns:
             The node that the host claims to be, and whether that node has just joined under the host's own name.
+            None if the user must first be asked about the host's firewall.
         """
         cluster = self._cluster
         what = f"cannot add {shell.name}"
@@ -161,6 +191,9 @@ class _Addition:
         warn(*(f"{shell.name}: {finding}" for finding in facts.findings))
         if facts.daemon.version != VERSION:
             await install(shell)
+        if shell.name not in self._firewalls and closed_openings(firewall := await remote_firewall(shell)):
+            self._firewalls[shell.name] = firewall
+            return None
         report(shell, f"joining through {facts.manager}")
         join = f"{ORCH} cluster join --token - --availability {self._availability} {shlex.quote(facts.manager)}"
         script = piped(self._tokens.manager if self._role == "manager" else self._tokens.worker, join)

@@ -130,7 +130,10 @@ def joining_refusals(facts: HostFacts, version: str, cluster_id: str, nodes: Seq
             yield Refusal(f"its host name {facts.hostname} belongs to node {node.id}", advice)
     if not facts.manager:
         addresses = ", ".join(node.manager.address for node in nodes if node.manager.address)
-        advice = "allow TCP to that port and to the next one"
+        advice = (
+            "run `orch node firewall --apply` on the managers; "
+            "in a cloud's firewall, allow TCP to that port and to the next one"
+        )
         if any(is_private_address(node.description.data_path_address) for node in nodes if is_manager(node)):
             advice += f"; {OUTSIDE_PRIVATE_NETWORK_ADVICE}"
         yield Refusal(f"it cannot connect to a manager ({addresses})", advice)

@@ -80,11 +80,11 @@ class HostFacts:
 async def read_facts(shell: RootShell, managers: Sequence[str] = ()) -> HostFacts:
     """Runs a script on a host to collect its `HostFacts`.
 
-    The script also tests whether the host can connect to the manager addresses in `managers`.
+    The script also tests whether the host can connect to the join port of one of the `managers`. Their firewalls may
+    open the other port only after the host has joined.
     """
     probes = [
-        f"connects {shlex.quote(each.host)} {each.port} && connects {shlex.quote(each.host)} {each.for_joining.port} "
-        f"&& echo manager={index} && exit"
+        f"connects {shlex.quote(each.host)} {each.for_joining.port} && echo manager={index} && exit"
         for index, each in enumerate(map(parse_address, managers))
     ]
     asked_s = time.time()

@@ -138,7 +138,10 @@ class _Watchdog:
                 raise
             if never_connected(details):
                 why = details.rpartition(": ")[2]
-                advice = "check the manager, the network and the firewall; orch context inspect shows the addresses"
+                advice = (
+                    "check the manager, the network and the firewall; orch context inspect shows the addresses, and "
+                    "orch node firewall on the manager shows how to admit a client"
+                )
                 raise Unavailable(f"cannot reach the manager at {self._manager}", why, advice) from error
             raise ContactLost(self._manager, "the connection was closed") from error
         finally:

@@ -15,6 +15,7 @@ from orch_manager.members.view import members_of
 from orch_manager.state.node_names import check_node_name
 from orch_manager.state.queries import name_of
 from orch_manager.state.volume_copies import node_name, pass_on
+from orch_manager.store.schema import canonical_address
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -207,6 +208,7 @@ class CAService(WebUiSessionService, CAServicer):
             cluster = self._cluster(transaction)
             if request.token:
                 node = self._joining_node(transaction, cluster, request)
+                _record_addresses(node, call.caller, request)
             else:
                 node = self._renewing_node(transaction, call.caller)
             node.certificate.CopyFrom(roots.issue_to_node(cluster, node, request.csr_pem, self._clock.unix_ms()))
@@ -420,3 +422,10 @@ def _is_latest_certificate(node: Node, certificate_pem: bytes) -> bool:
     """Returns whether a certificate is the latest one issued to the node."""
     latest_pem = node.certificate.certificate_pem
     return bool(latest_pem) and digest(latest_pem) == digest(certificate_pem)
+
+
+def _record_addresses(node: Node, caller: Caller, request: ca.IssueNodeCertificateRequest) -> None:
+    """Stores the addresses of a joining host, so that the managers' firewalls admit its first connection."""
+    host = caller.address.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
+    node.status.address = canonical_address(host) or node.status.address
+    node.description.source_addresses[:] = request.source_addresses

@@ -13,6 +13,7 @@ from orch_manager.dispatcher.connection_draining import DrainTracker
 from orch_manager.dispatcher.endpoints import changes_endpoints, gets_traffic
 from orch_manager.dispatcher.feed import EVERYONE, Feed
 from orch_manager.dispatcher.iteration_limit import IterationLimit
+from orch_manager.dispatcher.node_addresses import addresses_of
 from orch_manager.dispatcher.routes import takes_requests
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.topics import Topic
@@ -326,4 +327,5 @@ def _as_peer(node: StoreObject | None) -> object:
     if not isinstance(node, Node):
         return None
     description = node.description
-    return task_states.node_is_up(node), description.data_path_address, description.data_path_key, NodeFacts.of(node)
+    data_path = description.data_path_address, description.data_path_key
+    return task_states.node_is_up(node), data_path, addresses_of(node), NodeFacts.of(node)

@@ -73,7 +73,7 @@ class Audiences:
 
 
 class Topic:
-    """A versioned set of service endpoints, or of overlay peers, that a group of nodes subscribes to.
+    """A versioned set of service endpoints, overlay peers or node addresses that a group of nodes subscribes to.
 
     A topic keeps a snapshot and a bounded log of changes. Each is encoded once for all subscribers.
 
@@ -180,6 +180,17 @@ class Topic:
         elif key is not None and before != entry.SerializeToString():
             self._add(address, entry)
         self._hash_sum += _hash(self._entries.get(address)) - _hash(before)
+
+    def set_node_address(self, address: str, *, is_used: bool) -> None:
+        """Adds an address to the topic's list of the nodes' addresses, or removes it if no node uses it any more."""
+        key = ("node address", address)
+        before = self._entries.get(key)
+        if before and not is_used:
+            del self._entries[key]
+            self._changes.removed_node_addresses.append(address)
+        elif is_used and not before:
+            self._add(key, EndpointBatch(node_addresses=[address]))
+        self._hash_sum += _hash(self._entries.get(key)) - _hash(before)
 
     def _row_entry(self, handle: int, row: Row) -> EndpointBatch:
         entry = EndpointBatch()

@@ -22,6 +22,19 @@ FALLBACK_ADDRESS_POOLS: Final = _group.add_text(
 NODE_ROUTES: Final = _group.add(
     "routes that a node reports", 512, "count", "limit", "additional routes are summarised with shorter prefixes"
 )
+NODE_SOURCE_ADDRESSES: Final = _group.add(
+    "source addresses that a node reports", 4, "count", "limit", "the firewalls of all nodes admit each of them"
+)
+FIREWALL_COMMAND_MS: Final = _group.add(
+    "timeout for a command that changes the host's firewall", 60_000, "ms", "limit", "firewalld waits during a reload"
+)
+FIREWALL_RECHECK_MS: Final = _group.add(
+    "interval between checks of the ports that orch has opened",
+    60_000,
+    "ms",
+    "default",
+    "only a fallback: changes of nftables are noticed sooner, but those of legacy iptables are not",
+)
 HOSTNAME_BYTES: Final = _group.add("host name of a task", 64, "bytes", "limit", "HOST_NAME_MAX of Linux")
 HOSTNAME_TEMPLATE_LENGTH: Final = _group.add(
     "characters in a host name template", 256, "count", "limit", "the leader expands it for every node and task"

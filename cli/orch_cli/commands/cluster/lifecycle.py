@@ -14,18 +14,22 @@ import orch
 from orch_cli.connection import connect, print_notice
 from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.hosts.firewall import ask_for_openings, open_agreed
 from orch_cli.options.datastore import add_client_certificate, add_datastore, datastore
 from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
 from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import print_json
+from orch_cli.questions import add_yes_option
 from orch_docker.info import info_document, manager_fields
 from orch_docker.nodes import engine_version
 from orch_model.ingress.proxies import proxy_names, proxy_protocol_sources
+from orch_model.network.firewall_openings import NODES
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ClusterSpec, IngressConfig, NetworkDefaults
 
 _DAEMON_START_S: Final = 8.0
+_OPENING: Final = "opening ports in this host's firewall"
 
 
 def _configure_init(parser: argparse.ArgumentParser) -> None:
@@ -54,6 +58,7 @@ def _configure_init(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--task-history-limit", type=int, metavar="COUNT", help="number of old tasks to keep per slot")
     add_datastore(parser)
+    add_yes_option(parser, _OPENING)
 
 
 async def _run_init(arguments: argparse.Namespace) -> int:
@@ -73,6 +78,7 @@ async def _run_init(arguments: argparse.Namespace) -> int:
             datastore=datastore(arguments),
             **addresses(arguments),
         )
+        await open_agreed(daemon, await ask_for_openings(daemon, yes=arguments.yes))
     print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
     _print_notes(response.notes)
     if response.worker_join_command:
@@ -88,11 +94,16 @@ def _configure_join(parser: argparse.ArgumentParser) -> None:
     add_availability(parser)
     add_addresses(parser)
     add_client_certificate(parser)
+    add_yes_option(parser, _OPENING)
 
 
 async def _run_join(arguments: argparse.Namespace) -> int:
     token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
     async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
+        agreed = await ask_for_openings(daemon, yes=arguments.yes)
+        if NODES in agreed:
+            # A new manager's join needs the leader to connect to it. This opens nothing until the host knows the nodes.
+            await open_agreed(daemon, [NODES])
         response = await daemon.join(
             arguments.manager,
             token,
@@ -101,6 +112,7 @@ async def _run_join(arguments: argparse.Namespace) -> int:
             datastore_key_file=arguments.datastore_key_file,
             **addresses(arguments),
         )
+        await open_agreed(daemon, agreed)
     role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
     print(f"This node ({response.node_id}) joined the cluster as a {role}.")
     _print_notes(response.notes)
