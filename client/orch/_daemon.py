@@ -17,8 +17,10 @@ from orch._connection.ssh import ssh_channel
 from orch._connection.targets import daemon_socket, find_target
 from orch._datastore import ExternalDatastore, FilePath, absolute_path
 from orch_proto import daemon_pb2 as daemon
+from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
+from orch_proto.objects_pb2 import NetworkProblem
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ClusterSpec, NodeAvailability
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
@@ -127,6 +129,20 @@ class Daemon:
         )
         with rpc_errors("join the cluster"), self._waiting_for("the node to join"):
             return await self._connection.daemon.JoinCluster(request, timeout=None)
+
+    async def wait_for_network_check(self) -> list[NetworkProblem]:
+        """Waits until the leader has checked the network of this node, which has just joined, and returns the problems.
+
+        The wait takes about a second on a working network, and at most 45 seconds. The result is also empty if there
+        is no check in that time, or if the leader is too old to run one.
+        """
+        deadline_s = time.monotonic() + defaults.NETWORK_CHECK_JOIN_WAIT_MS / 1000
+        with self._waiting_for("the check of the network between the nodes"):
+            while True:
+                info = await self.info()
+                if not info.awaits_network_check or time.monotonic() > deadline_s:
+                    return list(info.network_problems)
+                await asyncio.sleep(_POLL_S)
 
     async def set_address(
         self, *, advertise_address: str = "", listen_address: str = "", data_path_address: str = ""

@@ -10,8 +10,8 @@ from typing import Literal
 from orch._cluster import ClusterHandle
 from orch._convergence.goals import DrainGoal, moving_services
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
-from orch._examination import examine
 from orch._images.transfer import OnProgress
+from orch._node_calls import ask_nodes
 from orch._objects import Objects, WriteResult, of_services, repeat_if_out_of_date
 from orch._usage import Usage, read_usage
 from orch._volume_transfers import results
@@ -20,15 +20,17 @@ from orch_proto import defaults
 from orch_proto import specs_pb2 as specs
 from orch_proto.control_pb2 import (
     NodeRemovalPlan,
+    NodeResponse,
     PlanStackResponse,
     RemoveRequest,
     Spec,
     UpdateRequest,
     VolumeTransfer,
 )
-from orch_proto.node_pb2 import TransferredVolume, UsageCall
-from orch_proto.objects_pb2 import Node, Task
-from orch_rpc.errors import FailedPrecondition, rpc_errors
+from orch_proto.node_pb2 import NodeCall, TransferredVolume, UsageCall
+from orch_proto.objects_pb2 import Network, Node, Task
+from orch_rpc.errors import FailedPrecondition, Unavailable, rpc_errors
+from orch_rpc.examination import examine
 from orch_support.clock import now_unix_ms
 
 
@@ -273,4 +275,13 @@ class Nodes(Objects[Node]):
         Raises:
             Unavailable: no node responds.
         """
-        return await examine(self._connection, await self.list(), await ClusterHandle(self._connection).get())
+
+        async def call_nodes(node_ids: Collection[str], call: NodeCall) -> Sequence[NodeResponse]:
+            return await ask_nodes(self._connection, call, "examine the network", among=node_ids)
+
+        networks = await Objects(self._connection, Network).list()
+        found = await examine(call_nodes, await self.list(), await ClusterHandle(self._connection).get(), networks)
+        if not found.opened and not found.refused:
+            advice = f"check `orch node ls`; nodes must reach the managers on port {defaults.MANAGER_PORT}/tcp"
+            raise Unavailable("cannot examine the network", "no node responds to the manager", advice)
+        return found

@@ -9,6 +9,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final, Literal
 
+from orch._blocked_traffic import find_blocked_traffic
 from orch._connection.notices import Notice
 from orch._connection.reconnect import retrying
 from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
@@ -34,7 +35,7 @@ from orch_proto.control_pb2 import (
     UpdateRequest,
 )
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import NetworkProblem, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import InvalidArgument, NotFound, rpc_errors
 from orch_support.clock import now_unix_ms
@@ -61,6 +62,14 @@ class Services(Objects[Service]):
         request = ListRequest(filters=[*filters, *as_filters(**where)], task_counts=True)
         (page,) = [page async for page in self._pages(request)]
         return defaultdict(TaskCounts, page.task_counts)
+
+    async def blocked_traffic(self, **where: str | Iterable[str]) -> builtins.list[NetworkProblem]:
+        """Returns what keeps traffic from the matching services. The conditions are the same as for `list`.
+
+        Up to eight nodes test whether their firewalls let clients reach the services' routes and published ports. The
+        result also has the network problems of `ClusterHandle.status` that affect the services.
+        """
+        return await find_blocked_traffic(self._connection, await self.list(brief=False, **where))
 
     async def create(
         self,

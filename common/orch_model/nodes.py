@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_proto import daemon_pb2, defaults
-from orch_proto.node_pb2 import NodeCall
+from orch_proto.node_pb2 import EXAMINATION_STEP_OPEN, EXAMINATION_STEP_PROBE, NodeCall
 from orch_proto.objects_pb2 import Node, NodeState
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_ROLE_MANAGER, NODE_ROLE_WORKER, NodeAvailability
 
@@ -35,6 +35,7 @@ READ_ONLY_CALLS: Final = frozenset(
 REPEATABLE_CALLS: Final = READ_ONLY_CALLS | {
     "image_resolve",
     "image_tag",
+    "ports_probe",
     "volume_create",
     "volume_prune",
     "volume_remove",
@@ -80,9 +81,11 @@ def node_status(node: Node) -> str:
 
 
 def call_timeout_s(call: NodeCall) -> float:
-    """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
+    """Returns how long to wait for a node's response. Calls that scan its disk or probe its network get more time."""
     if call.usage.wait_ms:
         return call.usage.wait_ms / 1000
+    if call.network_examine.step in (EXAMINATION_STEP_OPEN, EXAMINATION_STEP_PROBE):
+        return defaults.NETWORK_CHECK_STEP_TIMEOUT_MS / 1000
     scans_disk = call.WhichOneof("call") in _DISK_CALLS or call.volume_list.sizes
     timeout_ms = defaults.DISK_CALL_TIMEOUT_MS if scans_disk else defaults.NODE_CALL_TIMEOUT_MS
     return timeout_ms / 1000

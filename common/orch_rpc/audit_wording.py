@@ -97,6 +97,7 @@ _NODE_CALLS: Final = {
     "image_tag": "tag image {0.source} as {0.target}",
     "image_transfers": "list image transfers",
     "network_examine": "examine the network",
+    "ports_probe": "probe ports",
     "ports_try": "test ports",
     "task_examine": "examine a task",
     "routes_served": "check routes",

@@ -102,6 +102,7 @@ _NODE_CALLS: Final = {
     "image_tag": Callers.ADMINS,
     "image_remove": Callers.ADMINS,
     "image_resolve": Callers.TEAM_MEMBERS,
+    "ports_probe": Callers.TEAM_MEMBERS,
     "volume_create": Callers.TEAM_MEMBERS,
     "volume_prune": Callers.TEAM_MEMBERS,
     "task_examine": Callers.NOBODY,  # only the leader sends it

@@ -120,6 +120,8 @@ class NodeInfoResponse(_message.Message):
     MANAGER_ADDRESSES_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     KNOWS_ALL_CONTAINERS_FIELD_NUMBER: _builtins.int
+    AWAITS_NETWORK_CHECK_FIELD_NUMBER: _builtins.int
+    NETWORK_PROBLEMS_FIELD_NUMBER: _builtins.int
     state: Global___MembershipState.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -136,10 +138,16 @@ class NodeInfoResponse(_message.Message):
     """Whether the daemon's list of containers is complete, so that an unlisted container is certainly not on this node.
     It may be false at startup, because a reboot erases the daemon's records.
     """
+    awaits_network_check: _builtins.bool
+    """Whether the leader has yet to check the node's network since the node has connected."""
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def host(self) -> Global___HostSummary: ...
+    @_builtins.property
+    def network_problems(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.NetworkProblem]:
+        """What that first check has found. `orch status` has the current problems."""
+
     def __init__(
         self,
         *,
@@ -157,10 +165,12 @@ class NodeInfoResponse(_message.Message):
         manager_addresses: _abc.Iterable[_builtins.str] | None = ...,
         host: Global___HostSummary | None = ...,
         knows_all_containers: _builtins.bool = ...,
+        awaits_network_check: _builtins.bool = ...,
+        network_problems: _abc.Iterable[_objects_pb2.NetworkProblem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cluster_id", b"cluster_id", "error", b"error", "host", b"host", "hostname", b"hostname", "knows_all_containers", b"knows_all_containers", "manager_addresses", b"manager_addresses", "manager_running", b"manager_running", "manager_socket", b"manager_socket", "node_id", b"node_id", "role", b"role", "session_connected", b"session_connected", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "awaits_network_check", b"awaits_network_check", "cluster_id", b"cluster_id", "error", b"error", "host", b"host", "hostname", b"hostname", "knows_all_containers", b"knows_all_containers", "manager_addresses", b"manager_addresses", "manager_running", b"manager_running", "manager_socket", b"manager_socket", "network_problems", b"network_problems", "node_id", b"node_id", "role", b"role", "session_connected", b"session_connected", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

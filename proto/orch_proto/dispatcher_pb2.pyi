@@ -714,7 +714,10 @@ class Heartbeat(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
     CPU_FIELD_NUMBER: _builtins.int
+    FIREWALL_CHANGES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
+    firewall_changes: _builtins.int
+    """How often other programs have changed the host's firewall rules. When it changes, the leader checks the network."""
     @_builtins.property
     def traffic(self) -> Global___TrafficReport: ...
     @_builtins.property
@@ -725,10 +728,11 @@ class Heartbeat(_message.Message):
         sequence: _builtins.int = ...,
         traffic: Global___TrafficReport | None = ...,
         cpu: Global___CpuReport | None = ...,
+        firewall_changes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "sequence", b"sequence", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "firewall_changes", b"firewall_changes", "sequence", b"sequence", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -900,6 +904,7 @@ class ManagerMessage(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     TRAFFIC_DRAINED_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
+    NETWORK_CHECKED_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The sender's Raft term. An agent rejects terms lower than the highest that it has accepted."""
     @_builtins.property
@@ -922,6 +927,8 @@ class ManagerMessage(_message.Message):
     def traffic_drained(self) -> Global___TrafficDrained: ...
     @_builtins.property
     def leases(self) -> Global___LeaseAnswer: ...
+    @_builtins.property
+    def network_checked(self) -> Global___NetworkChecked: ...
     def __init__(
         self,
         *,
@@ -936,16 +943,39 @@ class ManagerMessage(_message.Message):
         end: Global___SessionEnd | None = ...,
         traffic_drained: Global___TrafficDrained | None = ...,
         leases: Global___LeaseAnswer | None = ...,
+        network_checked: Global___NetworkChecked | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "leases", b"leases", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "traffic_drained", b"traffic_drained"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "leases", b"leases", "message", b"message", "network_checked", b"network_checked", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "traffic_drained", b"traffic_drained"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "leases", b"leases", "message", b"message", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "term", b"term", "traffic_drained", b"traffic_drained"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "call", b"call", "end", b"end", "heartbeat", b"heartbeat", "leases", b"leases", "message", b"message", "network_checked", b"network_checked", "node", b"node", "opened", b"opened", "relay", b"relay", "status_ack", b"status_ack", "term", b"term", "traffic_drained", b"traffic_drained"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["opened", "heartbeat", "assignments", "status_ack", "call", "relay", "node", "end", "traffic_drained", "leases"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["opened", "heartbeat", "assignments", "status_ack", "call", "relay", "node", "end", "traffic_drained", "leases", "network_checked"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ManagerMessage: _TypeAlias = ManagerMessage  # noqa: Y015
+
+@_typing.final
+class NetworkChecked(_message.Message):
+    """The result of the first network check in a session, which `orch cluster join` waits for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.NetworkProblem]: ...
+    def __init__(
+        self,
+        *,
+        problems: _abc.Iterable[_objects_pb2.NetworkProblem] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NetworkChecked: _TypeAlias = NetworkChecked  # noqa: Y015
 
 @_typing.final
 class LeaseAnswer(_message.Message):
@@ -1036,12 +1066,15 @@ class SessionOpened(_message.Message):
     MANAGERS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    CHECKS_NETWORK_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     heartbeat_period_ms: _builtins.int
     cluster_id: _builtins.str
     version: _builtins.str
     nodes: _builtins.int
     """The number of nodes that are not down. In a larger cluster, agents spread their reconnects over a longer time."""
+    checks_network: _builtins.bool
+    """Whether the leader will check the node's network, and then send `network_checked`."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -1058,10 +1091,11 @@ class SessionOpened(_message.Message):
         managers: _abc.Iterable[_builtins.str] | None = ...,
         version: _builtins.str = ...,
         nodes: _builtins.int = ...,
+        checks_network: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "heartbeat_period_ms", b"heartbeat_period_ms", "managers", b"managers", "node", b"node", "nodes", b"nodes", "session_id", b"session_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_network", b"checks_network", "cluster_id", b"cluster_id", "heartbeat_period_ms", b"heartbeat_period_ms", "managers", b"managers", "node", b"node", "nodes", b"nodes", "session_id", b"session_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1139,6 +1139,7 @@ class Node(_message.Message):
     IMAGE_SOURCES_FIELD_NUMBER: _builtins.int
     AWAITS_REJOIN_FIELD_NUMBER: _builtins.int
     RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
+    NETWORK_PROBLEMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     """The current role, which converges to spec.desired_role."""
@@ -1164,6 +1165,10 @@ class Node(_message.Message):
     def image_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The image names that this worker is trusted to resolve: repositories, and team names followed by "*"."""
 
+    @_builtins.property
+    def network_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkProblem]:
+        """What the leader's network checks have found. A problem that names several nodes is stored on each of them."""
+
     def __init__(
         self,
         *,
@@ -1178,14 +1183,69 @@ class Node(_message.Message):
         image_sources: _abc.Iterable[_builtins.str] | None = ...,
         awaits_rejoin: _builtins.bool = ...,
         reconcile_error: _builtins.str = ...,
+        network_problems: _abc.Iterable[Global___NetworkProblem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_rejoin", b"awaits_rejoin", "certificate", b"certificate", "description", b"description", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "reconcile_error", b"reconcile_error", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_rejoin", b"awaits_rejoin", "certificate", b"certificate", "description", b"description", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "network_problems", b"network_problems", "reconcile_error", b"reconcile_error", "role", b"role", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class NetworkProblem(_message.Message):
+    """Traffic that does not pass, according to two network checks in a row."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    NODE_NAMES_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """Identifies the problem for as long as it lasts."""
+    subject: _builtins.str
+    """Which traffic is blocked, such as "overlay", "proxy", "egress" or "ports"."""
+    summary: _builtins.str
+    cause: _builtins.str
+    advice: _builtins.str
+    command: _builtins.str
+    """The command that helps, if there is one."""
+    since_unix_ms: _builtins.int
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that the problem names."""
+
+    @_builtins.property
+    def node_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of those nodes at the time of the check, for a worker, which cannot look them up."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        command: _builtins.str = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        node_names: _abc.Iterable[_builtins.str] | None = ...,
+        since_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "command", b"command", "key", b"key", "node_ids", b"node_ids", "node_names", b"node_names", "since_unix_ms", b"since_unix_ms", "subject", b"subject", "summary", b"summary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NetworkProblem: _TypeAlias = NetworkProblem  # noqa: Y015
 
 @_typing.final
 class JobRun(_message.Message):

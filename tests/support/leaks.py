@@ -22,6 +22,8 @@ from orch_playground.processes import all_pids, identify
 
 WHOLE_HOST = os.environ.get("CI") == "true"
 POLL_S = 0.05
+#: Longer than a network check takes on a working network, even on a busy machine.
+_CHECK_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,22 @@ def links_of(namespace: Path) -> list[str]:
 
 
 def node(layout: NodeLayout) -> Footprint:
-    """Returns the kernel objects of a node's containers, networks and services."""
+    """Returns the kernel objects of a node's containers, networks and services, between two of its network checks.
+
+    A check creates namespaces, links and rules for a moment. If they stay, they are in the result.
+    """
+    deadline = time.monotonic() + _CHECK_S
+    earlier = _node_now(layout)
+    while True:
+        later = _node_now(layout)
+        is_checking = any("orch-doctor" in point for point in later.mounts) or "orp-probe" in later.links
+        is_steady = (earlier.links, earlier.rules) == (later.links, later.rules)
+        if (is_steady and not is_checking) or time.monotonic() > deadline:
+            return later
+        earlier = later
+
+
+def _node_now(layout: NodeLayout) -> Footprint:
     enter = ["nsenter", f"--net={layout.namespace_path}", "--"]
     roots = (f"{layout.run_dir}/", f"{layout.state_dir}/")
     directories = [path for path in _cgroups(layout.cgroup_parent) if f"{layout.cgroup_parent}/" in path]

@@ -205,6 +205,8 @@ class Agent:
         )
         self._send_events_to(self.local_view.events)
         self._managers = ManagerQueue(membership.managers)
+        self.awaits_network_check = False
+        self.network_problems: list[objects.NetworkProblem] = []
         self._session: SessionClient = SessionClient(
             node_id=membership.node_id,
             managers=self._managers,
@@ -219,6 +221,7 @@ class Agent:
             traffic=self._network.traffic,
             cpu=CpuMeter(self._runtime),
             leases=self._leases,
+            firewall_changes=lambda: self._health.firewall_changes,
         )
 
     def _create_links(self) -> None:
@@ -411,6 +414,12 @@ class Agent:
         """Applies the manager list and the Node object that arrive with a new session."""
         self.managers_changed(opened.managers)
         self.node_changed(opened.node)
+        self.awaits_network_check = opened.checks_network
+
+    def network_checked(self, checked: dispatcher.NetworkChecked) -> None:
+        """Keeps the result of the session's first network check, for `orch cluster join`."""
+        self.awaits_network_check = False
+        self.network_problems = list(checked.problems)
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
         """Updates the list of known managers."""

@@ -257,5 +257,7 @@ def describe(member: ClusterNode) -> daemon.NodeInfoResponse:
         manager_running=member.manager is not None and member.manager.running,
         session_connected=connected,
         knows_all_containers=member.agent.knows_all_containers,
+        awaits_network_check=member.agent.awaits_network_check,
+        network_problems=member.agent.network_problems,
         error=" ".join(error.split()),
     )

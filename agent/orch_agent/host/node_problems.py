@@ -87,6 +87,8 @@ class NodeHealth:
         self._reserves = {state_dir / name: defaults.NODE_FREE_STATE_BYTES for name in _TASK_DIRECTORIES}
         self._reserves[run_dir] = defaults.NODE_FREE_RUN_BYTES
         self._problems: dict[str | Path, str] = {}
+        #: How often other programs have changed the host's firewall rules, as the network process last reported it.
+        self.firewall_changes = 0
 
     @property
     def problems(self) -> list[str]:
@@ -112,7 +114,8 @@ class NodeHealth:
             due_s = time.monotonic() + until_tick_s(_INTERVAL_S)
             # Any response counts, because the probe may be queued behind other requests.
             with suppress(LinkLost, LinkRefused):
-                await link.call(operation, timeout_s=due_s - time.monotonic())
+                response = await link.call(operation, timeout_s=due_s - time.monotonic())
+                self.firewall_changes = response.get("firewall_changes", self.firewall_changes)
             await asyncio.sleep(due_s - time.monotonic())
             problem = health.observe(
                 time.monotonic(), answered=link.responses > responses, crashed=link.disconnects > disconnects

@@ -133,6 +133,8 @@ def public_object(item: LocalObject) -> Object:
     for mount in wrapper.task.spec.container.mounts:
         redact(mount.volume.driver.options)
     hide_consumers(wrapper.node, current_call().caller.may_see)
+    if wrapper.HasField("node"):
+        wrapper.node.ClearField("network_problems")  # they name the services of all teams
     return wrapper
 
 

@@ -59,6 +59,9 @@ class SessionHandler(Protocol):
     def node_changed(self, node: objects.Node) -> None:
         """Handles an update of this node's Node object."""
 
+    def network_checked(self, checked: dispatcher.NetworkChecked) -> None:
+        """Handles the result of the session's first network check."""
+
 
 class SessionClient:
     """Maintains the agent's session with the leader, and reconnects whenever it ends.
@@ -77,6 +80,7 @@ class SessionClient:
         traffic: counts the requests to routes.
         cpu: measures the tasks that are autoscaled by CPU usage.
         leases: renews the leases of the node's volumes over the session.
+        firewall_changes: returns how often the host's firewall rules have changed.
     """
 
     def __init__(
@@ -95,6 +99,7 @@ class SessionClient:
         traffic: TrafficCounter | None = None,
         cpu: CpuMeter | None = None,
         leases: NodeLeases | None = None,
+        firewall_changes: Callable[[], int] = lambda: 0,
     ) -> None:
         self._node_id = node_id
         self._managers = managers
@@ -110,6 +115,7 @@ class SessionClient:
         self._traffic = traffic
         self._cpu = cpu
         self._leases = leases
+        self._firewall_changes = firewall_changes
         self._measured_task_ids: Sequence[str] = ()
         self._timing = SessionTiming()
         self._description_changed = asyncio.Event()
@@ -338,6 +344,8 @@ class SessionClient:
                         group.create_task(self._relay.serve(message.relay.relay_id, channel))
                     case "node":
                         self._handler.node_changed(message.node)
+                    case "network_checked":
+                        self._handler.network_checked(message.network_checked)
                     case "end":
                         self._handle_end(message.end)
 
@@ -389,6 +397,7 @@ class SessionClient:
                 if silence.when() is None:  # The oldest unanswered heartbeat sets the deadline.
                     silence.reschedule(give_up_s)
                 heartbeat.sequence = sequence
+                heartbeat.firewall_changes = self._firewall_changes()
                 await outgoing.put(dispatcher.AgentMessage(heartbeat=heartbeat))
 
     async def _until_heartbeat_due(self, late_counters: asyncio.Task[dispatcher.Heartbeat] | None) -> None:

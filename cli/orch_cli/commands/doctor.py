@@ -9,9 +9,10 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.datastore import endpoint_lines, members_summary
+from orch_cli.output.network_problems import format_finding
 from orch_cli.output.objects import add_json_option, print_json, to_json
 from orch_cli.output.units import format_time
 from orch_model.ingress.listing import service_routes
@@ -95,6 +96,7 @@ def _as_json(finding: Diagnosis) -> dict[str, object]:
         "what": finding.summary,
         "why": finding.cause,
         "advice": finding.advice,
+        "command": finding.command,
         "note": finding.is_note,
     }
 
@@ -104,7 +106,7 @@ def _print_text(report: _Report, problems: int) -> None:
         print(line)
     for finding in report.findings:
         label = "note" if finding.is_note else "problem"
-        print(format_error(f"{finding.name}: {finding.summary}", finding.cause, finding.advice, label=label))
+        print(format_finding(finding.names, finding, label))
     summary = counted(problems, "problem") if problems else "no problems found"
     print(f"{', '.join(report.examined)}: {summary}")
 

@@ -21,8 +21,10 @@ from orch_cli.hosts.shell import RootShell, piped, root_shell, ssh_command, ssh_
 from orch_cli.hosts.steps import check_schema_migration, install, refuse, report, settled_view, wait_until_ready
 from orch_cli.options.nodes import add_availability
 from orch_cli.options.values import parse_pairs
+from orch_cli.output.network_problems import warn_of_problems
 from orch_cli.questions import add_yes_option
 from orch_model.nodes import node_role
+from orch_model.status.blocked_traffic import problems_of_joining, stored_problems
 from orch_proto.ca_pb2 import JoinTokensResponse
 from orch_proto.daemon_pb2 import HostFirewallResponse
 from orch_proto.objects_pb2 import Node
@@ -86,6 +88,9 @@ async def _run_add(arguments: argparse.Namespace) -> int:
         for destination in destinations:
             await _succeeds(log_in(destination))
         ready = await addition.add_all(shells, yes=arguments.yes)
+        # `orch cluster join` has waited on each host until the result of its network check was stored.
+        if addition.node_ids:
+            warn_of_problems(problems_of_joining(addition.node_ids, stored_problems(await cluster.nodes.list())))
         if arguments.role == "manager":
             warn(*(await cluster.cluster.info()).warnings)
     failed = [each for each in destinations if each not in ready]
@@ -105,6 +110,8 @@ class _Addition:
         self._permits = asyncio.Semaphore(_PARALLEL_HOSTS)
         #: Maps each case-folded host name to the ssh destination that reported it, to detect two hosts with one name.
         self._names: dict[str, str] = {}
+        #: The IDs of the nodes that are ready.
+        self.node_ids: list[str] = []
         #: The firewalls that were closed in the first round, by ssh destination.
         self._firewalls: dict[str, HostFirewallResponse] = {}
 
@@ -146,6 +153,7 @@ class _Addition:
             await wait_until_ready(self._cluster, shell, node.id)
         except orch.OrchError as error:
             raise CliError(f"{shell.name}: {error.what}", error.why, error.advice) from error
+        self.node_ids.append(node.id)
         report(shell, f"{node.description.hostname} is ready as a {node_role(node)}")
         if self._role == "manager" and node_role(node) != "manager":
             warn(f"to make it a manager, run: orch node promote {node.description.hostname}")

@@ -7,7 +7,7 @@ import asyncio
 import signal
 import sys
 import time
-from collections.abc import AsyncGenerator, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
@@ -26,6 +26,7 @@ from orch_cli.errors import (
     warn,
 )
 from orch_cli.output.convergence import DeployProgress, make_progress
+from orch_cli.output.network_problems import BlockedTrafficWarnings
 from orch_cli.output.routes import explain_routes, url_lines
 from orch_cli.questions import ask
 from orch_cli.terminal import handling_signals
@@ -46,6 +47,8 @@ EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
     orch.Outcome.UNREACHABLE: EXIT_UNREACHABLE,
 }
 UNREACHABLE_ADVICE: Final = "`orch node ls` shows the nodes; one that reconnects stops the tasks that it should not run"
+#: The time until ports are probed again while routes are not ready. It doubles with each probe.
+_FIRST_PROBE_PAUSE_S: Final = 2.0
 _REPORTED_CRASHES: Final = 10
 _LOG_LINES: Final = 50  # Enough to reach the error message above a Node.js stack trace and its list of modules.
 _LOG_TIMEOUT_S: Final = 5.0
@@ -159,7 +162,7 @@ class Waiter:
     async def wait_for_routes(self, cluster: orch.Client, changed: str | Sequence[Service]) -> int:
         """Waits until the routes of a stack or of services answer, prints their URLs, and returns the exit status.
 
-        `changed` is the name of a stack, or a list of services.
+        It also warns of blocked traffic. `changed` is the name of a stack, or a list of services.
         """
         stack = changed if isinstance(changed, str) else ""
         where: Any = {"stack": changed} if isinstance(changed, str) else {"service": [each.id for each in changed]}
@@ -175,7 +178,7 @@ class Waiter:
                 noted.add(text)
                 note(text)
 
-        report = await self._unless_interrupted(cluster.routes.wait(timeout_s=self.left_s, on_progress=show, **where))
+        report = await self._unless_interrupted(_wait_and_probe(cluster, where, self.left_s, show))
         if report is None:
             note("\nno longer waiting; follow the routes with `orch route ls`")
             return EXIT_OK
@@ -297,3 +300,34 @@ async def _print_last_lines(cluster: orch.Client, task_id: str, name: str) -> No
         note(f"last output of {name}:")
         for line in lines[-_LOG_LINES:]:
             note("    " + line.line.decode("utf-8", "replace").rstrip("\n"))
+
+
+async def _wait_and_probe(
+    cluster: orch.Client, where: Any, timeout_s: float, show: Callable[[orch.RouteReport, float], None]
+) -> orch.RouteReport:
+    """Waits for the routes of the services that `where` selects, and meanwhile warns of blocked traffic.
+
+    A closed port 80 must be named early, because it keeps a certificate from ever arriving. However, a node can only
+    probe that port once its proxy runs, so the probe is repeated during and after a wait.
+    """
+    has_waited = False
+
+    def on_progress(report: orch.RouteReport, waited_s: float) -> None:
+        nonlocal has_waited
+        has_waited = True
+        show(report, waited_s)
+
+    warnings = BlockedTrafficWarnings(cluster, **where)
+    waiting = asyncio.create_task(cluster.routes.wait(timeout_s=timeout_s, on_progress=on_progress, **where))
+    try:
+        await warnings.check()
+        pause_s = _FIRST_PROBE_PAUSE_S
+        while True:
+            finished, _ = await asyncio.wait([waiting], timeout=pause_s)
+            if has_waited:
+                await warnings.check()
+            if finished:
+                return waiting.result()
+            pause_s *= 2
+    finally:
+        waiting.cancel()

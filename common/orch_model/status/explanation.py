@@ -128,7 +128,7 @@ def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
     """
     subject = _find_subject(snapshot, kind, object_id)
     past = _past(snapshot, _events_about(snapshot, subject), subject.tasks, subject.stack_id)
-    problems = with_causes(find_problems(snapshot), lambda problem: _concerns(problem, subject))
+    problems = with_causes(find_problems(snapshot), lambda problem: _concerns(snapshot, problem, subject))
     return Explanation(kind, subject.name, subject.state, [*past, *_shortened(subject.present)], problems)
 
 
@@ -196,7 +196,7 @@ def _slot_key(task: Task) -> tuple[str, Slot]:
     return task.service_id, slot_of(task)
 
 
-def _concerns(problem: ClusterProblem, subject: _Subject) -> bool:
+def _concerns(snapshot: Snapshot, problem: ClusterProblem, subject: _Subject) -> bool:
     if problem.key == NO_LEADER:
         return True  # without a leader, everything else may be out of date
     if problem.is_about(subject.kind, subject.name):
@@ -204,7 +204,8 @@ def _concerns(problem: ClusterProblem, subject: _Subject) -> bool:
     if subject.kind == "stack":
         return bool(problem.affected({subject.name}))
     if subject.kind == "node":
-        return problem.caused_by == f"node/{subject.id}"
+        is_shared = any(each.key == problem.key for each in snapshot.nodes[subject.id].network_problems)
+        return is_shared or problem.caused_by == f"node/{subject.id}"
     return problem.kind in ("service", "container") and problem.name == subject.service_name
 
 

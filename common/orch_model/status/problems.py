@@ -17,6 +17,7 @@ from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
 from orch_model.services.releases import is_paused_by_failure, is_rollback, is_successful
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
+from orch_model.status.blocked_traffic import traffic_problems
 from orch_model.status.failover_problems import failover_problems, recent_failovers
 from orch_model.status.host_problems import host_problems
 from orch_model.status.pressure_problems import blocking_pressure, pressure_problems
@@ -102,6 +103,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
     settled.nodes = snapshot.nodes.keys() - nodes.keys()
     services = link_starved_checks(snapshot, service_problems(snapshot, nodes, settled.services))
     pressures = list(pressure_problems(snapshot))
+    blocked = list(traffic_problems(snapshot))
     found = [
         *_managers(snapshot, nodes),
         *_etcd(snapshot),
@@ -112,16 +114,16 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *failover_problems(snapshot, NO_LEADER),
         *nodes.values(),
         *pressures,
+        *blocked,
         *_certificates(snapshot, nodes),
         *services,
         *route_problems(snapshot),
         *access_rule_problems(snapshot),
-        *request_problems(snapshot, [*services, *pressures, *nodes.values()]),
+        *request_problems(snapshot, [*services, *pressures, *blocked, *nodes.values()]),
         *_deploys(snapshot, services),
         *_reconcile_errors(snapshot),
         *host_problems(snapshot),
         *_ignored_devices(snapshot),
-        *_closed_firewalls(snapshot),
         *_uncopied_images(snapshot),
         *_volumes(snapshot),
         *recent_failovers(snapshot),
@@ -424,21 +426,6 @@ def _ignored_devices(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             advice = "Correct or remove the specification."
             command = f"orch node inspect {quote(name)}"
             yield ClusterProblem(f"node/{key}/cdi", _WARNING, "node", name, "ignores devices", cause, advice, command)
-
-
-def _closed_firewalls(snapshot: Snapshot) -> Iterator[ClusterProblem]:
-    for key, node in snapshot.nodes.items():
-        if node.description.firewall_problem and key not in snapshot.down:
-            yield ClusterProblem(
-                f"node/{key}/firewall",
-                _WARNING,
-                "node",
-                snapshot.node_name(key),
-                "drops connections to its published ports",
-                node.description.firewall_problem,
-                "Allow forwarding from and to the interfaces orn-* in its firewall.",
-                "orch doctor network",
-            )
 
 
 def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> ClusterProblem:

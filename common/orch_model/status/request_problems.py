@@ -15,6 +15,7 @@ from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_c
 from orch_model.services.pods import target_chain
 from orch_model.services.releases import ROLLBACK_STATES, fails_requests
 from orch_model.services.revisions import can_roll_back
+from orch_model.status.blocked_traffic import BETWEEN_NODES, PROXY, affected_services, stored_problems
 from orch_model.status.pressure_problems import full_disks
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
 from orch_model.status.request_causes import (
@@ -28,9 +29,10 @@ from orch_model.status.request_causes import (
 )
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
-from orch_proto.objects_pb2 import FailingRoute, Service
+from orch_proto.objects_pb2 import FailingRoute, NetworkProblem, Service
 from orch_proto.types_pb2 import (
     ROUTE_PROTOCOL_H2C,
+    TASK_FINDING_ACCEPTS_LOCALLY,
     TASK_FINDING_THROTTLED,
     TASK_STATE_RUNNING,
 )
@@ -71,6 +73,10 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
     for problem in others:
         by_stack.setdefault(problem.stack, []).append(problem)
     by_key = {problem.key: problem for problem in others}
+    blocked = [
+        (each, {one.id for one in affected_services(snapshot, each)})
+        for each in stored_problems(snapshot.nodes.values())
+    ]
     for service in snapshot.services.values():
         if not service.failing_routes or service.pending_delete:
             continue
@@ -80,9 +86,14 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
         summary = f"fails {_share(worst)} to {worst.host}{worst.path}"
         if rest:
             summary += f", and requests to {first_few(rest, _NAMED_ROUTES)}"
-        cause, advice, command = _deeper_reason(snapshot, service, worst) or _diagnose(snapshot, service, worst)
+        obstacle = _obstacle(snapshot, service, worst, blocked)
+        if obstacle is not None:
+            cause = f"the network of {' and '.join(map(snapshot.node_name, obstacle.node_ids))} blocks traffic"
+            advice, command = "Repair the network. The application itself is probably fine.", "orch doctor network"
+        else:
+            cause, advice, command = _deeper_reason(snapshot, service, worst) or _diagnose(snapshot, service, worst)
         key = f"service/{name}/requests"
-        causes = _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
+        causes = [obstacle.key] if obstacle else _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
         caused_by = next((each for each in causes if each in by_key and not _follows(each, key, by_key)), "")
         has_outside_cause = bool(caused_by) and not by_key[caused_by].is_about("service", name)
         repair = None
@@ -130,6 +141,28 @@ def _follows(key: str, cause: str, problems: Mapping[str, ClusterProblem]) -> bo
         seen.add(key)
         key = problems[key].caused_by
     return key == cause
+
+
+def _obstacle(
+    snapshot: Snapshot, service: Service, route: FailingRoute, blocked: Sequence[tuple[NetworkProblem, set[str]]]
+) -> NetworkProblem | None:
+    """Returns the network problem that explains a route's failing requests, or None.
+
+    `blocked` has the cluster's network problems, each with the IDs of the services that it affects.
+    """
+    tasks = snapshot.groups.get(service.id, {}).values()
+    running_on = {task.node_id for task in tasks if task.status.state == TASK_STATE_RUNNING}
+    if not running_on or (route.finding and route.finding != TASK_FINDING_ACCEPTS_LOCALLY):
+        return None  # the requests would fail on a working network too
+    for problem, service_ids in blocked:
+        is_undelivered = route.cause != FailingRoute.CAUSE_ERROR_STATUS
+        if problem.subject == PROXY and is_undelivered:
+            return problem
+        # The proxy of one node also needs the overlay to reach a task on another node.
+        is_cut_off = is_undelivered and not running_on.isdisjoint(problem.node_ids)
+        if problem.subject in BETWEEN_NODES and (service.id in service_ids or is_cut_off):
+            return problem
+    return None
 
 
 def _deeper_reason(snapshot: Snapshot, service: Service, route: FailingRoute) -> Reason | None:

@@ -52,7 +52,6 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     accepted.problems[:] = _printable(reported.problems)
     accepted.device_problems[:] = _printable(reported.device_problems)
     (accepted.btrfs_problem,) = _printable([reported.btrfs_problem])
-    (accepted.firewall_problem,) = _printable([reported.firewall_problem])
     for finding in accepted.host_findings:
         finding.subject, finding.why, finding.advice = _printable([finding.subject, finding.why, finding.advice])
     for pressure in accepted.resource_pressures:

@@ -7,6 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol
 
 from orch_consensus.errors import TRANSIENT_ERRORS, ExternalDatastoreError, ProposalOutcomeUnknown
 from orch_manager.clock import Clock, IdSource
@@ -55,6 +56,16 @@ _log = loggers.get("dispatcher")
 _ATTACH_POLL_S = 0.05
 
 
+class NetworkListener(Protocol):
+    """Is told of the events on a node after which its network should be checked."""
+
+    def node_attached(self, node_id: str) -> None:
+        """Handles a new session of a node."""
+
+    def firewall_changed(self, node_id: str) -> None:
+        """Handles a change of a node's firewall rules."""
+
+
 class SessionRegistry:
     """Opens and closes the leader's sessions with agents, and marks nodes as ready or down.
 
@@ -83,6 +94,7 @@ class SessionRegistry:
         self._leadership_id = ""
         #: Called with the ID of each node whose agent has attached.
         self.on_attach: Callable[[str], None] = lambda _node_id: None
+        self.network_listener: NetworkListener | None = None
         self.arrivals = Arrivals((), 0.0)
         self._liveness_changed = asyncio.Event()
         self._liveness_check_s = math.inf
@@ -297,6 +309,8 @@ class SessionRegistry:
         self._end_unless_leader(session)
         self.on_attach(node_id)
         self.leases.attached(node_id)
+        if self.network_listener is not None:
+            self.network_listener.node_attached(node_id)
         _log.info("node.attached", node=node_id, hostname=description.hostname, session=session.session_id)
         return session
 
@@ -384,6 +398,12 @@ class SessionRegistry:
         record = self.liveness.record_heartbeat if is_answered else self.liveness.record_message
         record(node_id, self.clock.monotonic_s())
         self._deadline_changed()
+
+    def record_firewall_changes(self, session: AgentSession, count: int) -> None:
+        """Records a heartbeat's count of firewall changes, and has the node's network checked if the count is new."""
+        if count != session.firewall_changes and self.network_listener is not None:
+            session.firewall_changes = count
+            self.network_listener.firewall_changed(session.node_id)
 
     def _deadline_changed(self) -> None:
         if self.liveness.check_at_s < self._liveness_check_s:

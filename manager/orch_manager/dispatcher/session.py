@@ -38,6 +38,10 @@ class AgentSession:
         self.origin = Origin()
         #: Whether the node's daemon has announced that it will exit and leave its tasks running.
         self.expects_restart = False
+        #: The count of changes to the host's firewall in the agent's last heartbeat.
+        self.firewall_changes = 0
+        #: Whether the agent has yet to be sent the result of a network check.
+        self.awaits_network_check = True
         self.wake = asyncio.Event()
         self.assignments_dirty = False
         #: The number of the status batch that will be acknowledged with the next assignment set, or 0.

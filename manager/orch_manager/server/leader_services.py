@@ -23,6 +23,7 @@ from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
+from orch_manager.network_checks.checker import NetworkChecker
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.releases.http_errors import ErrorRateAnalyzer
@@ -170,6 +171,7 @@ class LeaderServices:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
                 group.create_task(examiner.run(), name="task-examiner")
+                group.create_task(NetworkChecker(self._registry).run(), name="network-checks")
                 group.create_task(transitions.run(self._store, reconcile_errors), name="transitions")
                 group.create_task(transitions.audit_rejections(self._store, reconcile_errors), name="rejections")
                 for name, service in self._extra_services.items():

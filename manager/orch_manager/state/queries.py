@@ -15,6 +15,7 @@ from orch_model.prune_filters import has_label
 from orch_model.reconcile_errors import RECONCILE_ERROR_FILTER
 from orch_model.resource_pressure import hide_consumers
 from orch_model.services.modes import is_standalone
+from orch_model.status.blocked_traffic import hide_port_owners
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
@@ -132,6 +133,8 @@ def redacted(item: StoreObject) -> Object:
     if isinstance(shown, Node):
         shown.certificate.ClearField("csr_pem")
         hide_consumers(shown, current_call().caller.may_see)
+        if current_call().caller.team:
+            hide_port_owners(shown)
     elif not isinstance(shown, Task) or shown.spec.container.mounts:
         hide_passwords(shown)
     return wrapper

@@ -66,3 +66,42 @@ NETWORK_MTU_MIN: Final = _group.add(
 )
 NETWORK_MTU_MIN_IPV6: Final = _group.add("smallest MTU with IPv6", 1280, "bytes", "limit", "RFC 8200")
 NETWORK_MTU_MAX: Final = _group.add("largest MTU of a network", 65_535, "bytes", "limit", "the largest IP packet")
+NETWORK_CHECK_INTERVAL_MS: Final = _group.add(
+    "interval between network checks of a node",
+    180_000,
+    "ms",
+    "default",
+    "blocked traffic is named within five minutes",
+)
+NETWORK_RECHECK_INTERVAL_MS: Final = _group.add(
+    "interval between network checks while there is a problem", 30_000, "ms", "default", "a repair shows soon"
+)
+NETWORK_CHECK_CONFIRMATION_MS: Final = _group.add(
+    "wait before a network check is repeated to confirm a problem",
+    2_000,
+    "ms",
+    "default",
+    "outlasts a firewall's reload",
+)
+NETWORK_CHECK_GROUP_NODES: Final = _group.add(
+    "nodes in one network check", 8, "count", "limit", "a node's cost does not grow with the cluster"
+)
+NETWORK_CHECK_PAUSE_MS: Final = _group.add(
+    "time between a network check and one that a change causes", 10_000, "ms", "limit", "changes come in bursts"
+)
+NETWORK_CHECK_BURST: Final = _group.add(
+    "network checks in a row that changes can cause", 10, "count", "limit", "enough for setting up a host"
+)
+NETWORK_CHECK_REFILL_MS: Final = _group.add(
+    "interval between network checks while changes never stop",
+    120_000,
+    "ms",
+    "limit",
+    "a program such as fail2ban must not keep a node busy",
+)
+NETWORK_CHECK_STEP_TIMEOUT_MS: Final = _group.add(
+    "timeout for a step of a network check", 12_000, "ms", "default", "a node waits for packets that are dropped"
+)
+NETWORK_CHECK_JOIN_WAIT_MS: Final = _group.add(
+    "wait for the network check after joining", 45_000, "ms", "limit", "two checks in which packets are dropped"
+)

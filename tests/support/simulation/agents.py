@@ -20,7 +20,14 @@ from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentSet, Replacement, StatusBatch, TaskStatusUpdate
-from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeListResult
+from orch_proto.node_pb2 import (
+    EXAMINATION_STEP_PROBE,
+    NetworkExamineCall,
+    NodeCall,
+    NodeCallResult,
+    NodeFinding,
+    VolumeListResult,
+)
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
 from orch_proto.types_pb2 import Platform, Resources, TaskFinding, TaskState, TaskStatus
 from orch_proto.version import VERSION
@@ -82,6 +89,12 @@ class SimulatedAgent:
         #: What an examination finds in any task, and how many there have been.
         self.findings: list[TaskFinding.ValueType] = []
         self.examinations = 0
+        #: What a network check finds on the node, whether the node refuses to take part, and its count of checks.
+        self.network_findings: list[NodeFinding] = []
+        self.refuses_network_checks = False
+        self.network_checks = 0
+        #: Whether the node's firewall drops the overlay's packets.
+        self.drops_overlay = False
         self._rng = rng
         self._local: dict[str, _Local] = {}
         self._pods = PodLinks()
@@ -176,6 +189,8 @@ class SimulatedAgent:
         elif call.HasField("task_examine"):
             self.examinations += 1
             response.task_examine.findings.extend(self.findings)
+        elif call.HasField("network_examine"):
+            self._check_network(call.network_examine, response)
         elif call.HasField("ports_try"):
             for port in call.ports_try.ports:
                 response.ports_try.probes.add(used_by=self.ports_in_use.get(port.published_port, ""))
@@ -184,6 +199,21 @@ class SimulatedAgent:
             config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}
             response.image_inspect.config_json = json.dumps({"config": config}).encode()
         return response
+
+    def _check_network(self, call: NetworkExamineCall, response: NodeCallResult) -> None:
+        if self.refuses_network_checks:
+            response.error.code = "FAILED_PRECONDITION"
+            return
+        result = response.network_examine
+        result.SetInParent()
+        if call.step != EXAMINATION_STEP_PROBE:
+            return
+        self.network_checks += 1
+        result.findings.extend(self.network_findings)
+        for peer in call.nodes:
+            if peer.node_id != self.node_id:
+                probe = result.probes.add(node_id=peer.node_id, answers_ping=True)
+                probe.overlay_small = probe.overlay_full = probe.overlay_stream = not self.drops_overlay
 
     async def _session(self, registry: SessionRegistry, session: AgentSession) -> None:
         complete = True

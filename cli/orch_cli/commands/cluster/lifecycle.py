@@ -19,6 +19,7 @@ from orch_cli.options.datastore import add_client_certificate, add_datastore, da
 from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
 from orch_cli.output.datastore import endpoint_lines, members_summary
 from orch_cli.output.inspection import chosen_template
+from orch_cli.output.network_problems import warn_of_problems
 from orch_cli.output.objects import print_json
 from orch_cli.questions import add_yes_option
 from orch_docker.info import info_document, manager_fields
@@ -113,9 +114,11 @@ async def _run_join(arguments: argparse.Namespace) -> int:
             **addresses(arguments),
         )
         await open_agreed(daemon, agreed)
-    role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
-    print(f"This node ({response.node_id}) joined the cluster as a {role}.")
-    _print_notes(response.notes)
+        role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
+        print(f"This node ({response.node_id}) joined the cluster as a {role}.")
+        _print_notes(response.notes)
+        sys.stdout.flush()
+        warn_of_problems(await daemon.wait_for_network_check())
     return EXIT_OK
 
 

@@ -27,6 +27,7 @@ from orch_cli.options.values import set_default_monitor
 from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
+from orch_cli.output.network_problems import BlockedTrafficWarnings
 from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.plan import change_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
@@ -162,6 +163,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         # --atomic does not cover the wait for routes, because a rollback would not bring a missing certificate.
         if status == EXIT_OK:
             return await waiter.wait_for_routes(cluster, name)
+        await BlockedTrafficWarnings(cluster, stack=name).check()  # blocked traffic may be why the deploy has failed
         return await _after_failure(cluster, deployment, arguments, status)
 
 

@@ -439,7 +439,8 @@ def drop(three: Playground, number: int, hook: str, rule: str) -> None:
 def test_the_doctor_locates_faults(three: Playground) -> None:
     """The doctor distinguishes blocked VXLAN and manager ports, a firewall, an unreachable resolver and a partition."""
     assert doctor_findings(three) == {}
-    for namespace in three.node_layout(3).run_dir.glob("**/netns/task-*"):
+    namespaces = [path for path in three.node_layout(3).run_dir.glob("**/netns/task-*") if "doctor" not in path.name]
+    for namespace in namespaces:
         rule = "add table ip fault; add chain ip fault output { type filter hook output priority 0; }; "
         rule += "add rule ip fault output ip daddr 127.0.0.11 drop"
         subprocess.run(["nsenter", f"--net={namespace}", "--", "nft", rule], check=True)
@@ -451,7 +452,7 @@ def test_the_doctor_locates_faults(three: Playground) -> None:
     finally:
         for node in three.nodes:
             three.run_on(node.number, "nft", "delete", "table", "ip", "fault")
-        for namespace in three.node_layout(3).run_dir.glob("**/netns/task-*"):
+        for namespace in namespaces:
             subprocess.run(["nsenter", f"--net={namespace}", "--", "nft", "delete table ip fault"], check=True)
     names = {node.number: node.hostname for node in three.nodes}
     assert found == {"names": [names[3]], "port": [names[2], names[3]], "egress": [names[2]], "overlay": [names[3]]}
@@ -466,6 +467,7 @@ def test_the_doctor_locates_faults(three: Playground) -> None:
 def test_routers_block_networks_that_their_node_does_not_have(three: Playground) -> None:
     """Every router has an unreachable route for a network without tasks, from its creation to its removal."""
     routers = [path for node in three.nodes for path in node.run_dir.glob("network/netns/net-*")]
+    routers = [path for path in routers if "orch-doctor" not in path.name]  # a network check's router comes and goes
 
     def blocked() -> set[bool]:
         return {"unreachable 198.51.100.0/24" in tool(str(path), "ip", "route") for path in routers if path.exists()}

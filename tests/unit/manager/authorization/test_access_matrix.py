@@ -25,7 +25,7 @@ CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
 FOR_TEAM_MEMBERS = {
     "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_resolve", "registry_check",
-    "volume_create", "volume_prune", "volume_remove",
+    "ports_probe", "volume_create", "volume_prune", "volume_remove",
 }  # fmt: skip
 FOR_ADMINS = {
     "image_prune", "image_remove", "image_push", "image_save", "image_tag", "network_examine",

@@ -175,14 +175,6 @@ def test_a_slow_start_is_a_warning_only_after_a_while() -> None:
     assert (problem.severity, problem.cause) == (Severity.WARNING, "web.1 has not started for 6 minutes: pulling")
 
 
-def test_a_firewall_that_drops_published_ports() -> None:
-    """The node's finding is the cause."""
-    snapshot = healthy()
-    snapshot.nodes["n1"].description.firewall_problem = "chain f drops"
-    problem = only(snapshot)
-    assert (problem.key, problem.severity, problem.cause) == ("node/n1/firewall", Severity.WARNING, "chain f drops")
-
-
 def test_the_remaining_rules() -> None:
     """Disks, certificates, etcd, faults, volumes, quotas and replicas without a task."""
     snapshot = healthy()
