@@ -291,7 +291,8 @@ class PublishedPort(Value, frozen=True):
     An empty ``host_ip`` means all host addresses, and "0.0.0.0" or "::" means all addresses of that family.
     ``endpoints`` has the task addresses of both families. The tasks listen on the port ``target``, except for those
     listed in ``other_targets``. If ``proxy_protocol`` is 1 or 2, the port proxy accepts the connections and sends the
-    client's address in a PROXY protocol header of that version.
+    client's address in a PROXY protocol header of that version. With ``prefers_ipv4``, the port proxy relays
+    the connections of IPv6 clients to the tasks' IPv4 addresses, even if the network has IPv6.
     """
 
     protocol: Text
@@ -303,6 +304,7 @@ class PublishedPort(Value, frozen=True):
     endpoints: Annotated[tuple[Text, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
     proxy_protocol: ProxyVersion = 0
     other_targets: Annotated[tuple[PortTarget, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
+    prefers_ipv4: bool = False
 
     @property
     def key(self) -> tuple[str, str, int]:

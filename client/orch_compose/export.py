@@ -22,7 +22,7 @@ from orch_model.services.pods import SERVICE_PREFIX, sidecar_target
 from orch_model.volumes.policies import record_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto import types_pb2 as types
-from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, StackSpec, VolumeSpec
 
 _Table = dict[str, Any]
 #: The protobuf fields that `_table` does not convert: `_Writer` handles them specially, or a stack file implies them.
@@ -97,6 +97,8 @@ class _Writer:
         spec = next((item for item in owned if item.annotations.name == record_name(name)), implied)
         key = re.sub(r"[^\w.-]+", "-", self._key(name))
         entry: _Table = _table(spec) if spec else {"external": True}
+        if isinstance(spec, NetworkSpec):
+            _put_network_choices(entry, spec)
         if spec and section in ("secrets", "configs"):
             entry["file"] = f"./{key}"
         while True:
@@ -247,6 +249,16 @@ def _put_block_devices(table: _Table, limits: types.Limits) -> None:
             if value := getattr(device, field):
                 entries = table.setdefault("blkio_config", {}).setdefault(key, [])
                 entries.append({"path": device.path, value_key: value})
+
+
+def _put_network_choices(table: _Table, spec: NetworkSpec) -> None:
+    """Writes the encryption and IPv6 that the user has turned off, and leaves out IPv6 that is only a default."""
+    if spec.disable_encryption:
+        _put(table, "driver_opts.encrypted", "false")
+    if spec.disable_ipv6:
+        table["enable_ipv6"] = False
+    if spec.has_ipv6_by_default:
+        table.pop("enable_ipv6", None)
 
 
 def _put_mode(table: _Table, spec: ServiceSpec) -> None:

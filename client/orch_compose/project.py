@@ -26,7 +26,7 @@ from orch_model.network.features import (
     HOST,
     MTU_OPTION,
     NONE,
-    asks_for_encryption,
+    set_encryption,
 )
 from orch_model.services.secret_variables import secret_references
 from orch_model.templates import files
@@ -230,7 +230,8 @@ def _network_spec(view: MappingView, item: Definition, project: Project) -> Netw
 def _read_address_families(view: MappingView, spec: NetworkSpec) -> None:
     """Reads a network's ``enable_ipv4`` and ``enable_ipv6`` into its spec, and reports conflicts with its subnets.
 
-    IPv4 is enabled by default. IPv6 is enabled if the file asks for it or gives an IPv6 subnet.
+    IPv4 is enabled by default. IPv6 is enabled if the file asks for it or gives an IPv6 subnet. If the file does not
+    mention IPv6, the cluster decides.
     """
     subnets = {6 if ":" in pool.subnet else 4: pool.subnet for pool in spec.ipam.pools if pool.subnet}
     enabled = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
@@ -240,6 +241,7 @@ def _read_address_families(view: MappingView, spec: NetworkSpec) -> None:
             view.error(key, f"conflicts with the subnet {subnet}", "", "remove one of them")
     spec.disable_ipv4 = enabled[4] is False
     spec.enable_ipv6 = bool(enabled[6]) or 6 in subnets
+    spec.disable_ipv6 = enabled[6] is False
     if spec.disable_ipv4 and not spec.enable_ipv6:
         view.error("enable_ipv4", "cannot disable IPv4", "the network has no IPv6", "add enable_ipv6: true")
 
@@ -251,7 +253,7 @@ def _driver_options(view: MappingView, spec: NetworkSpec) -> None:
             spec.mtu = options.integer(name, defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX) or 0
         elif name == ENCRYPTED_OPTION:
             value = options.scalar(name)
-            spec.encrypted = value is None or asks_for_encryption(value.text)
+            set_encryption(spec, "" if value is None else value.text)
         elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
             spec.driver_options[name] = options.text(name) or ""
         else:

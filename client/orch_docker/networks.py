@@ -14,7 +14,7 @@ from orch_model.network.features import (
     MTU_OPTION,
     NONE,
     PREDEFINED,
-    asks_for_encryption,
+    set_encryption,
 )
 from orch_model.network.ingress import ingress_network
 from orch_model.templates.placeholders import short_id
@@ -151,6 +151,7 @@ def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
         disable_ipv4="EnableIPv4" in body and not body.flag("EnableIPv4"),
         ipam=_read_ipam(body.child("IPAM")),
     )
+    # Clients of this API version send EnableIPv6=false unless asked for IPv6, so false leaves the choice to the cluster.
     spec.enable_ipv6 = body.flag("EnableIPv6") or any(":" in pool.subnet for pool in spec.ipam.pools)
     ignored = list(body.child("IPAM").mapping("Options"))
     for name, value in body.mapping("Options").items():
@@ -159,7 +160,7 @@ def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
                 raise body.error("Options", f"{value!r} is not a valid MTU")
             spec.mtu = int(value)
         elif name == ENCRYPTED_OPTION:
-            spec.encrypted = asks_for_encryption(value)
+            set_encryption(spec, value)
         elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
             spec.driver_options[name] = value
         else:

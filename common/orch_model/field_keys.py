@@ -14,6 +14,7 @@ INTERNAL_FIELDS: Final = frozenset(
         "secret_id", "config_id", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
         "pod_revision", "image_platforms",
         "certificate_id", "basic_auth_id", "team_constraints",
+        "disable_encryption", "disable_ipv6", "has_ipv6_by_default",
     )
 )  # fmt: skip
 #: The stack file keys of the fields that have the same key in every message. An empty key adds nothing to the path.

@@ -3087,6 +3087,8 @@ class ClusterInfoResponse(_message.Message):
     REMOVED_TRUSTED_NETWORKS_FIELD_NUMBER: _builtins.int
     TROUBLED_VOLUMES_FIELD_NUMBER: _builtins.int
     BLOCKED_HOSTS_FIELD_NUMBER: _builtins.int
+    UNSUITABLE_NETWORKS_FIELD_NUMBER: _builtins.int
+    NODES_NEEDING_WIREGUARD_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     raft_term: _builtins.int
     raft_index: _builtins.int
@@ -3179,6 +3181,14 @@ class ClusterInfoResponse(_message.Message):
         cannot answer.
         """
 
+    @_builtins.property
+    def unsuitable_networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnsuitableNetwork]:
+        """Only the first few that the caller may see are listed."""
+
+    @_builtins.property
+    def nodes_needing_wireguard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IDs of the first few nodes that lack WireGuard although nodes use public addresses. Empty for team members."""
+
     def __init__(
         self,
         *,
@@ -3213,14 +3223,50 @@ class ClusterInfoResponse(_message.Message):
         removed_trusted_networks: _abc.Iterable[_builtins.str] | None = ...,
         troubled_volumes: _abc.Iterable[Global___VolumeProtection] | None = ...,
         blocked_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        unsuitable_networks: _abc.Iterable[Global___UnsuitableNetwork] | None = ...,
+        nodes_needing_wireguard: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "datastore", b"datastore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_hosts", b"blocked_hosts", "cluster", b"cluster", "datastore", b"datastore", "datastore_type", b"datastore_type", "expiring_users", b"expiring_users", "failover_troubles", b"failover_troubles", "leader_node_id", b"leader_node_id", "leased_volumes", b"leased_volumes", "managers_needed", b"managers_needed", "members", b"members", "networks_with_reconcile_error", b"networks_with_reconcile_error", "no_leader_advice", b"no_leader_advice", "no_leader_for_ms", b"no_leader_for_ms", "no_leader_reason", b"no_leader_reason", "node_id", b"node_id", "nodes_by_state", b"nodes_by_state", "nodes_needing_wireguard", b"nodes_needing_wireguard", "raft_index", b"raft_index", "raft_term", b"raft_term", "removed_trusted_networks", b"removed_trusted_networks", "services", b"services", "stacks", b"stacks", "tasks_by_state", b"tasks_by_state", "team", b"team", "tolerates", b"tolerates", "troubled_backups", b"troubled_backups", "troubled_volumes", b"troubled_volumes", "uncopied_images", b"uncopied_images", "unsuitable_networks", b"unsuitable_networks", "unusable_copies", b"unusable_copies", "version", b"version", "volumes_without_usable_copy", b"volumes_without_usable_copy", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
+
+@_typing.final
+class UnsuitableNetwork(_message.Message):
+    """A network that lacks encryption or IPv6 although some of its nodes need it, and whose user has not chosen that."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_FIELD_NUMBER: _builtins.int
+    PUBLIC_NODE_IDS_FIELD_NUMBER: _builtins.int
+    IPV6_ONLY_NODE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def network(self) -> _objects_pb2.Network: ...
+    @_builtins.property
+    def public_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that send or receive its unencrypted traffic at a public address."""
+
+    @_builtins.property
+    def ipv6_only_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes on which its tasks cannot connect out, because they have no IPv4 default route."""
+
+    def __init__(
+        self,
+        *,
+        network: _objects_pb2.Network | None = ...,
+        public_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        ipv6_only_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["network", b"network"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ipv6_only_node_ids", b"ipv6_only_node_ids", "network", b"network", "public_node_ids", b"public_node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnsuitableNetwork: _TypeAlias = UnsuitableNetwork  # noqa: Y015
 
 @_typing.final
 class VolumeProtection(_message.Message):

@@ -791,6 +791,7 @@ class NodeDescription(_message.Message):
     STOP_REASON_FIELD_NUMBER: _builtins.int
     WEB_UI_PORT_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    IS_IPV6_ONLY_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     ROUTE_PROBLEM_FIELD_NUMBER: _builtins.int
     DEVICES_FIELD_NUMBER: _builtins.int
@@ -809,6 +810,8 @@ class NodeDescription(_message.Message):
     """Set when the node starts stopping all its tasks, and cleared when it reattaches after a restart."""
     web_ui_port: _builtins.int
     """The port on which the node serves the web UI if it is a manager. Services cannot publish it."""
+    is_ipv6_only: _builtins.bool
+    """Whether the host has a default route for IPv6, and none for IPv4."""
     route_problem: _builtins.str
     """Why the node cannot serve routes, and what to do about it. Empty if it can."""
     btrfs_problem: _builtins.str
@@ -880,6 +883,7 @@ class NodeDescription(_message.Message):
         stop_reason: Global___NodeStopReason.ValueType = ...,
         web_ui_port: _builtins.int = ...,
         routes: _abc.Iterable[_builtins.str] | None = ...,
+        is_ipv6_only: _builtins.bool = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         route_problem: _builtins.str = ...,
         devices: _abc.Iterable[_types_pb2.Device] | None = ...,
@@ -892,7 +896,7 @@ class NodeDescription(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

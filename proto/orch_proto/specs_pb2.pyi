@@ -1238,6 +1238,9 @@ class NetworkSpec(_message.Message):
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     MTU_FIELD_NUMBER: _builtins.int
     DISABLE_IPV4_FIELD_NUMBER: _builtins.int
+    DISABLE_ENCRYPTION_FIELD_NUMBER: _builtins.int
+    DISABLE_IPV6_FIELD_NUMBER: _builtins.int
+    HAS_IPV6_BY_DEFAULT_FIELD_NUMBER: _builtins.int
     driver: _builtins.str
     """overlay, bridge, host, none, macvlan."""
     internal: _builtins.bool
@@ -1248,6 +1251,15 @@ class NetworkSpec(_message.Message):
     mtu: _builtins.int
     disable_ipv4: _builtins.bool
     """Makes the network IPv6-only."""
+    disable_encryption: _builtins.bool
+    """The user has turned encryption or IPv6 off. If neither this nor `encrypted` or `enable_ipv6` is set, the cluster
+    decides when it creates the network (`orch_model.network.new_networks`).
+    """
+    disable_ipv6: _builtins.bool
+    has_ipv6_by_default: _builtins.bool
+    """The cluster has set `enable_ipv6`. The servers on the network may not listen on IPv6, so published TCP ports lead
+    to their IPv4 addresses.
+    """
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -1268,10 +1280,13 @@ class NetworkSpec(_message.Message):
         encrypted: _builtins.bool = ...,
         mtu: _builtins.int = ...,
         disable_ipv4: _builtins.bool = ...,
+        disable_encryption: _builtins.bool = ...,
+        disable_ipv6: _builtins.bool = ...,
+        has_ipv6_by_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ipam", b"ipam"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "attachable", b"attachable", "disable_ipv4", b"disable_ipv4", "driver", b"driver", "driver_options", b"driver_options", "enable_ipv6", b"enable_ipv6", "encrypted", b"encrypted", "ingress", b"ingress", "internal", b"internal", "ipam", b"ipam", "mtu", b"mtu"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "attachable", b"attachable", "disable_encryption", b"disable_encryption", "disable_ipv4", b"disable_ipv4", "disable_ipv6", b"disable_ipv6", "driver", b"driver", "driver_options", b"driver_options", "enable_ipv6", b"enable_ipv6", "encrypted", b"encrypted", "has_ipv6_by_default", b"has_ipv6_by_default", "ingress", b"ingress", "internal", b"internal", "ipam", b"ipam", "mtu", b"mtu"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

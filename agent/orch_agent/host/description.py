@@ -9,7 +9,7 @@ from pathlib import Path
 
 from orch_agent.host.cdi import Catalogue
 from orch_agent.host.interfaces import host_addresses
-from orch_agent.host.routes import host_routes
+from orch_agent.host.routes import host_routes, is_ipv6_only
 from orch_images.host_platform import host_platform
 from orch_kernel import KernelError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
@@ -112,6 +112,7 @@ def describe_node(
         features=[*features, WIREGUARD] if data_path_key else features,
         data_path_key=data_path_key,
         routes=host_routes(),
+        is_ipv6_only=is_ipv6_only(),
         web_ui_port=web_ui_port,
         route_problem=route_problem,
         devices=cdi.devices if cdi else (),

@@ -1,6 +1,7 @@
 """Reads and watches the host's IP routes.
 
-The node reports them to the leader, so that automatically allocated subnets do not overlap them.
+The node reports them to the leader, so that automatically allocated subnets do not overlap them, and so that new
+networks get IPv6 if the host has no IPv4 route.
 """
 
 from __future__ import annotations
@@ -50,6 +51,16 @@ def host_routes() -> list[str]:
     )
 
 
+def is_ipv6_only() -> bool:
+    """Returns whether the host has a default route for IPv6 and none for IPv4. False if the routes cannot be read."""
+    with suppress(KernelError), closing(NetlinkSocket(NETLINK_ROUTE)) as link:
+        has_route = {
+            family: any(map(rt.is_default_route, link.dump(rt.list_routes(family)))) for family in (IPV4, IPV6)
+        }
+        return has_route[IPV6] and not has_route[IPV4]
+    return False
+
+
 async def watch_host(changed: Callable[[], None]) -> None:
     """Calls ``changed`` at the start, and whenever the host's addresses or routes change, until cancelled."""
     loop = asyncio.get_running_loop()
@@ -67,12 +78,13 @@ async def watch_host(changed: Callable[[], None]) -> None:
 
 
 async def watch_routes(changed: Callable[[], None]) -> None:
-    """Watches the host's IP routes until cancelled, and calls ``changed`` whenever `host_routes` changes."""
-    known = host_routes()
+    """Calls ``changed`` whenever `host_routes` or `is_ipv6_only` changes, until cancelled."""
+    known = host_routes(), is_ipv6_only()
 
     def compare() -> None:
         nonlocal known
-        if (current := host_routes()) != known:
+        current = host_routes(), is_ipv6_only()
+        if current != known:
             known = current
             changed()
 

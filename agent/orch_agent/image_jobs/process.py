@@ -29,6 +29,7 @@ from types import FrameType
 from typing import NoReturn
 
 from orch_agent.charging import MEMORY_BYTES_MAX, limit_memory
+from orch_agent.host.routes import is_ipv6_only
 from orch_agent.image_jobs import messages, sandbox
 from orch_builder import build_session
 from orch_builder.callbacks.client import report_refusal
@@ -230,7 +231,11 @@ def _environment(settings: messages.BuildSettings) -> build_session.BuildEnviron
         callback_socket=Path(settings.callback_socket),
         allows_host_network=settings.allows_host_network,
         network=RoutedBuildNetwork(
-            settings.network_socket, settings.host_gateway, settings.overlay_port, is_confined=bool(settings.scope.team)
+            settings.network_socket,
+            settings.host_gateway,
+            settings.overlay_port,
+            is_confined=bool(settings.scope.team),
+            has_ipv6=is_ipv6_only(),
         ),
         scope=settings.scope,
         local_uid=settings.local_uid,

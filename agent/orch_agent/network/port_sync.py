@@ -103,6 +103,9 @@ class PortSync:
             return {}
         with FaultBoundary(service_id):
             ports = published_ports(service, local_node, spanning_networks(service, assigned.networks, local_node))
+            # Many servers listen only on 0.0.0.0. They must stay reachable if their user has not asked for IPv6.
+            if assigned.networks[service.ingress_network_id].spec.has_ipv6_by_default:
+                ports = [structs.replace(port, prefers_ipv4=port.protocol == "tcp") for port in ports]
             at_addresses = (
                 structs.replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip)
             )

@@ -14,6 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from orch_builder.containers import step_containers
 from orch_builder.errors import BuildError
 from orch_kernel import KernelError, mounts
@@ -30,6 +32,10 @@ _Result = TypeVar("_Result")
 _SUBNET = "198.19.255.248/29"
 _GATEWAY = "198.19.255.249"
 _ADDRESS = "198.19.255.250"
+#: The IPv6 subnet of a build's network. It is unique local (RFC 4193), like the subnets of other networks.
+_SUBNET6 = "fd6f:7263:6802::/64"
+_GATEWAY6 = "fd6f:7263:6802::1"
+_ADDRESS6 = "fd6f:7263:6802::2"
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
 
@@ -43,11 +49,15 @@ class RoutedBuildNetwork:
         host_gateway: the address at which steps reach the node.
         overlay_port: the overlay's UDP port, which steps must not reach.
         is_confined: whether the build is a team's, whose steps get no raw sockets and only high source ports.
+        has_ipv6: whether the network has IPv6 too, which steps need on a host without an IPv4 route.
     """
 
-    def __init__(self, socket: str, host_gateway: str, overlay_port: int, *, is_confined: bool) -> None:
+    def __init__(
+        self, socket: str, host_gateway: str, overlay_port: int, *, is_confined: bool, has_ipv6: bool = False
+    ) -> None:
         self.is_confined = is_confined
         self.host_gateway = host_gateway
+        self._has_ipv6 = has_ipv6
         self._socket = socket
         self._overlay_port = overlay_port
         self._id = step_containers.new_id()
@@ -62,10 +72,15 @@ class RoutedBuildNetwork:
         """
         with self._lock:
             if not self._path:
-                task = Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id, confined=self.is_confined)
+                network = Network(self._id, "build", _SUBNET, _GATEWAY, vxlan_port=self._overlay_port)
+                address = TaskAddress(self._id, _ADDRESS)
+                if self._has_ipv6:
+                    network = replace(network, subnet6=_SUBNET6, gateway6=_GATEWAY6)
+                    address = replace(address, address6=_ADDRESS6)
+                task = Task(self._id, (address,), self._id, confined=self.is_confined)
                 try:
                     with self._connect() as client:
-                        client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY, vxlan_port=self._overlay_port))
+                        client.network_set(network)
                         self._path = client.attach(task)
                 except NetworkError as error:
                     raise BuildError(f"cannot create the build's network: {error}; run orch doctor") from error

@@ -24,7 +24,7 @@ from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import ForwardingMode, PublishedPort
-from orch_network.proxy.config import is_fully_proxied
+from orch_network.proxy.config import forwarded_families, is_fully_proxied
 from orch_network.store import DesiredStateStore
 
 
@@ -192,7 +192,7 @@ class HostNetwork:
         If a host process is using the port, the port is not published for now.
         """
         needs_reservation = not is_fully_proxied(port, router.families)
-        if needs_reservation and not self.reservations.reserve(port.key, router.families):
+        if needs_reservation and not self._reserve_port(port, router):
             return  # `retry_reservations` publishes the port once the host process has released it
         for table in self._tables.values():
             table.publish_port(port, router)
@@ -222,7 +222,10 @@ class HostNetwork:
         """
         nat_ports = [port for port in ports if not is_fully_proxied(port, routers[port.network_id].families)]
         self.reservations.retain(port.key for port in nat_ports)
-        return [port for port in nat_ports if self.reservations.reserve(port.key, routers[port.network_id].families)]
+        return [port for port in nat_ports if self._reserve_port(port, routers[port.network_id])]
+
+    def _reserve_port(self, port: PublishedPort, router: Router) -> bool:
+        return self.reservations.reserve(port.key, forwarded_families(port, router.families))
 
     def retry_reservations(
         self, ports: Iterable[PublishedPort], routers: Mapping[str, Router]
@@ -238,7 +241,7 @@ class HostNetwork:
             if is_fully_proxied(port, router.families):
                 continue
             had_conflict = port.key in self.reservations.conflicts
-            if not self.reservations.reserve(port.key, router.families):
+            if not self._reserve_port(port, router):
                 for table in self._tables.values():
                     table.unpublish_port(port)  # it may have been published without a reservation
             elif had_conflict:

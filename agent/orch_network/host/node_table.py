@@ -40,6 +40,7 @@ from orch_network.host.port_reservations import server_ports
 from orch_network.kernel import conntrack
 from orch_network.kernel.nftables import FAMILY_NAMES, Nftables
 from orch_network.protocol import PublishedPort
+from orch_network.proxy.config import forwarded_families
 
 _LOOPBACK = Subnet(b"\x7f\0\0\0", 8)
 
@@ -97,7 +98,7 @@ class NodeTable:
         map_key = self._map_key(port)
         if map_key is None:
             return {}
-        if port.proxy_protocol or self._family not in router.families:
+        if port.proxy_protocol or self._family not in forwarded_families(port, router.families):
             return {}
         set_name, key = map_key
         return {set_name: {key: router.uplink.router_address(self._family)}}

@@ -193,9 +193,9 @@ class PortPublisher:
             self._routers[port.network_id].remove_port(key)
 
 
-def _proxy_settings(port: PublishedPort) -> tuple[int, str]:
-    """Returns the settings of a published port that affect the port proxy: (PROXY protocol version, network ID)."""
-    return port.proxy_protocol, port.network_id
+def _proxy_settings(port: PublishedPort) -> tuple[int, str, bool]:
+    """Returns the settings of a published port that affect the port proxy."""
+    return port.proxy_protocol, port.network_id, port.prefers_ipv4
 
 
 def _check_port(port: PublishedPort, others: Iterable[PublishedPort], router: Router) -> None:

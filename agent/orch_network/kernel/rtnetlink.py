@@ -48,6 +48,7 @@ IFA_F_NODAD = 0x02
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 7, 15
 RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 RTN_UNICAST, RTN_LOCAL, RTN_UNREACHABLE = 1, 2, 7
+_LONGEST_DEFAULT_PREFIX = 3
 RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 0, 253
 RTNH_F_ONLINK = 4
 RTM_F_CLONED = 0x200
@@ -365,6 +366,15 @@ def read_destination(body: bytes) -> tuple[bytes, int] | None:
     if not prefix_length or flags & RTM_F_CLONED:
         return None
     return parse_attributes(body, _ROUTE.size)[RTA_DST], prefix_length
+
+
+def is_default_route(body: bytes) -> bool:
+    """Returns whether a route message describes a route to the internet, in any routing table.
+
+    Besides 0.0.0.0/0 and ::/0, the broad routes that stand in for them count, such as 0.0.0.0/1 and 2000::/3.
+    """
+    _family, prefix_length, *_, kind, _flags = _ROUTE.unpack_from(body)
+    return bool(kind == RTN_UNICAST and prefix_length <= _LONGEST_DEFAULT_PREFIX)
 
 
 def read_route(body: bytes) -> Route | None:

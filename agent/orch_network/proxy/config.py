@@ -71,6 +71,11 @@ def read_ports(directory: str) -> tuple[ProxiedPort, ...]:
     return ports
 
 
+def forwarded_families(port: PublishedPort, families: Collection[Family]) -> Collection[Family]:
+    """Returns the address families in which a published port leads to its tasks, given the families of its network."""
+    return (IPV4,) if port.prefers_ipv4 and IPV4 in families else families
+
+
 def proxy_addresses(port: PublishedPort, families: Collection[Family]) -> tuple[str, ...]:
     """Returns the host addresses on which the port proxy must listen for a published port.
 
@@ -84,6 +89,7 @@ def proxy_addresses(port: PublishedPort, families: Collection[Family]) -> tuple[
         return (port.host_ip,)
     if port.protocol != "tcp":
         return ()
+    families = forwarded_families(port, families)
     if port.host_ip:
         return () if family_of(parse_address(port.host_ip, "host_ip")) in families else (port.host_ip,)
     host_families = [IPV4, IPV6] if os.path.exists("/proc/net/if_inet6") else [IPV4]

@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
 from orch_cli.connection import apply_to_references, connect
-from orch_cli.errors import EXIT_OK, UsageError, note
+from orch_cli.errors import EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.filters import add_prune_filter_option, read_filters, read_prune_filter, take_for_manager
 from orch_cli.options.values import parse_pairs
@@ -18,7 +18,7 @@ from orch_cli.output.units import format_time
 from orch_docker.filters import filter_keys
 from orch_docker.list_filters import NETWORK_FILTERS, PRUNE_FILTERS, network_matches
 from orch_docker.networks import network_document
-from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, asks_for_encryption
+from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, set_encryption
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
@@ -37,6 +37,7 @@ NETWORKS: Final = Listing[Network](
         Column("Subnet", "SUBNET", lambda network: ", ".join(pool.subnet for pool in network.ipam.pools)),
         Column("IPv4", "IPV4", lambda network: flag_text(not network.spec.disable_ipv4)),
         Column("IPv6", "IPV6", lambda network: flag_text(network.spec.enable_ipv6)),
+        Column("Encrypted", "ENCRYPTED", lambda network: flag_text(network.spec.encrypted)),
         Column("Internal", "INTERNAL", lambda network: flag_text(network.spec.internal)),
         Column("Attachable", "ATTACHABLE", lambda network: flag_text(network.spec.attachable)),
         Column("Team", "TEAM", lambda network: network.team),
@@ -72,6 +73,9 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         help="overlay spans nodes, bridge is local to each node, macvlan and ipvlan attach to a host interface",
     )
     parser.add_argument("--ipv6", action="store_true", help="enable IPv6 (implied by an IPv6 subnet)")
+    parser.add_argument(
+        "--ipv6=false", dest="disable_ipv6", action="store_true", help="use IPv4 only, even if a node has no IPv4 route"
+    )
     parser.add_argument("--ipv4=false", dest="disable_ipv4", action="store_true", help="use IPv6 only")
     parser.add_argument(
         "--subnet",
@@ -104,7 +108,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="mtu=BYTES; cloud-metadata=true; encrypted (overlay); "
+        help="mtu=BYTES; cloud-metadata=true; encrypted[=false] (overlay); "
         "parent=INTERFACE, macvlan_mode=MODE (macvlan); parent=INTERFACE (ipvlan)",
     )
 
@@ -158,21 +162,26 @@ def _network(option: str, text: str) -> IPv4Network | IPv6Network:
 async def _run_create(arguments: argparse.Namespace) -> int:
     pools = _pools(arguments)
     options = parse_pairs(arguments.opt, "option")
-    encrypted = asks_for_encryption(options.pop(ENCRYPTED_OPTION, "false"))
+    encryption = options.pop(ENCRYPTED_OPTION, None)
     spec = NetworkSpec(
         annotations=Annotations(name=arguments.name, labels=parse_pairs(arguments.label, "label")),
         driver=arguments.driver,
         internal=arguments.internal,
         attachable=arguments.attachable,
         mtu=_take_mtu(options),
-        encrypted=encrypted,
         driver_options=options,
         enable_ipv6=arguments.ipv6 or arguments.disable_ipv4 or any(":" in pool.subnet for pool in pools),
         disable_ipv4=arguments.disable_ipv4,
+        disable_ipv6=arguments.disable_ipv6,
         ipam=Ipam(driver="default", pools=pools) if pools else None,
     )
+    if encryption is not None:
+        set_encryption(spec, encryption)
     async with connect(arguments) as cluster:
-        print((await cluster.networks.create(spec)).value.id)
+        created = await cluster.networks.create(spec)
+    for warning in created.warnings:
+        warn(warning)
+    print(created.value.id)
     return EXIT_OK
 
 

@@ -31,12 +31,18 @@ MTU_OPTION: Final = "com.docker.network.driver.mtu"
 ENCRYPTED_OPTION: Final = "encrypted"
 
 
-def asks_for_encryption(value: str) -> bool:
-    """Returns whether a value of the network driver option ``encrypted`` enables encryption.
+def set_encryption(spec: NetworkSpec, value: str) -> None:
+    """Turns a network's encryption on or off, according to a value of the driver option ``encrypted``.
 
-    Every value does, except "false" and "0". In Docker, those two enable it as well.
+    Every value turns it on, except "false" and "0". In Docker, those two enable it as well.
     """
-    return value.lower() not in ("false", "0")
+    spec.encrypted = value.lower() not in ("false", "0")
+    spec.disable_encryption = not spec.encrypted
+
+
+def is_overlay(spec: NetworkSpec) -> bool:
+    """Returns whether a network has the overlay driver, which is the default."""
+    return spec.driver in ("", "overlay")
 
 
 def allows_cloud_metadata(spec: NetworkSpec) -> bool:

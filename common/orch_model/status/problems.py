@@ -38,6 +38,7 @@ from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import RECONCILE_ERROR_ADVICE
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import standby_problems, stranded_standby
+from orch_model.status.unsuitable_networks import unsuitable_network_problems
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.status.user_problems import user_problems
 from orch_model.volumes.copies import export_command, is_from_before_restore, loss_advice
@@ -125,6 +126,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
         *host_problems(snapshot),
         *_ignored_devices(snapshot),
         *_uncopied_images(snapshot),
+        *unsuitable_network_problems(snapshot),
         *_volumes(snapshot),
         *recent_failovers(snapshot),
     ]

@@ -8,7 +8,7 @@ from typing import Final
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.routes_and_ports import claimed_ports
 from orch_model.network.addressing import data_path_ports
-from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED, is_overlay
 from orch_model.network.ingress import INGRESS_NAME
 from orch_model.services.modes import mention
 from orch_proto.objects_pb2 import Service
@@ -36,15 +36,14 @@ def problems(spec: NetworkSpec) -> Iterator[str]:
     if options is None:
         yield f"unknown driver '{spec.driver}': use overlay, bridge, macvlan or ipvlan"
         return
-    is_overlay = spec.driver in ("", "overlay")
     for key, value in spec.driver_options.items():
         if key not in options:
-            fields = ("mtu", "encrypted") if is_overlay else ("mtu",)
+            fields = ("mtu", "encrypted") if is_overlay(spec) else ("mtu",)
             known = ", ".join((*fields, *options))
             yield f"unknown option '{key}': {spec.driver or 'overlay'} networks support {known}"
         elif options[key] and value not in options[key]:
             yield f"unknown {key} '{value}': use one of {', '.join(options[key])}"
-    if spec.encrypted and not is_overlay:
+    if spec.encrypted and not is_overlay(spec):
         yield f"a {spec.driver} network cannot be encrypted: only overlay networks support encryption"
     if spec.driver in DIRECT_DRIVERS:
         yield from _direct(spec)

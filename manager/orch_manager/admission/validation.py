@@ -295,6 +295,8 @@ def network(spec: NetworkSpec) -> Problems:
     has = {4: not spec.disable_ipv4, 6: spec.enable_ipv6}
     if not any(has.values()):
         yield "it has neither IPv4 nor IPv6: enable at least one"
+    if spec.enable_ipv6 and spec.disable_ipv6:
+        yield "IPv6 is both enabled and disabled: choose one"
     if has[6] and 0 < spec.mtu < defaults.NETWORK_MTU_MIN_IPV6:
         yield f"mtu is {spec.mtu}, but must be at least {defaults.NETWORK_MTU_MIN_IPV6} with IPv6"
     versions = []

@@ -30,6 +30,7 @@ from orch_manager.state.btrfs_volumes import btrfs_copies, troubled_volumes
 from orch_manager.state.census import Census
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.reconcile_errors import objects_with_reconcile_error
+from orch_manager.state.unsuitable_networks import nodes_needing_wireguard, unsuitable_networks
 from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, known_state
 from orch_manager.store.access_rules import forward_auth_targets
 from orch_manager.store.store import Store
@@ -54,6 +55,8 @@ _RECONCILE_ERROR_WARNINGS: Final = 10
 _LISTED_VOLUMES: Final = 100
 _UNCOPIED_IMAGES: Final = 20
 _TROUBLED_BACKUPS: Final = 100
+#: The most networks that do not suit their nodes, and the most nodes without WireGuard, that the status lists.
+_LISTED_NETWORKS: Final = 20
 
 
 class ClusterApi:
@@ -276,8 +279,15 @@ class ClusterApi:
         )
         troubles = (each for each in self.failover_troubles() if is_name_visible(self._store, Volume, each.volume))
         response.failover_troubles.extend(islice(troubles, _LISTED_VOLUMES))
+        unsuitable = unsuitable_networks(self._store, self._census.by_service())
+        response.unsuitable_networks.extend(
+            [each for each in unsuitable if is_visible(self._store, each.network)][:_LISTED_NETWORKS]
+        )
         if team := current_call().caller.team:
             response.blocked_hosts.extend(sorted(set(self._blocked_hosts(team))))
+        else:
+            lacking = nodes_needing_wireguard(nodes, self._store.all(Network))
+            response.nodes_needing_wireguard.extend(lacking[:_LISTED_NETWORKS])
         for node in nodes:
             if problems := node_problems(node):
                 response.warnings.append(f"{node.description.hostname} cannot start tasks: {problems}")

@@ -35,10 +35,13 @@ from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pod_revisions import join_pod
 from orch_manager.state.containers import remove_container
+from orch_manager.state.objects import find_ingress
 from orch_manager.state.owners import owner_of, owner_of_new
 from orch_manager.state.queries import name_of, should_be_manager
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.transaction import Transaction
+from orch_model.network.ingress import ingress_network, uses_ingress
+from orch_model.network.new_networks import new_network
 from orch_proto.control_pb2 import (
     RemoveRequest,
 )
@@ -55,12 +58,13 @@ def admit_new(
     *,
     membership: StackMembership,
     clock: Clock,
-) -> StoreObject:
-    """Builds a new object from its spec, runs the admission checks against the cluster's state, and returns it.
+) -> tuple[StoreObject, list[str]]:
+    """Builds a new object from its spec, and runs the admission checks against the cluster's state.
 
-    The caller stores the object.
+    Returns the object, which the caller stores, and the warnings about a network that it creates.
     """
     item: StoreObject
+    warnings: list[str] = []
     team = owner_of_new(transaction, kind, spec)
     # A removed object that only waits for its last task to stop is renamed, so that its name can be reused.
     for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
@@ -68,6 +72,9 @@ def admit_new(
     if kind is not Service:
         TeamPermissions(transaction, team).check([spec], what)
     if kind is Network:
+        decided = new_network(spec, transaction.all(Node))
+        spec = decided.spec
+        warnings += decided.warnings
         try:
             SubnetPlan(transaction).take(spec)
         except AllocationError as error:
@@ -77,6 +84,8 @@ def admit_new(
         check_name_is_free(transaction, spec, what)
         check_not_removed(transaction, spec, Service(), what)
         admit_services(transaction, [ServiceWrite(spec)], what, RequestContext(clock.unix_ms(), team))
+        if uses_ingress(spec.task) and find_ingress(transaction) is None:
+            warnings += new_network(ingress_network().spec, transaction.all(Node)).warnings
         item = Service(id=object_id, team=team, spec=spec, spec_version=1, revision=1)
         join_pod(transaction, item)
         start_waiting(item, clock.unix_ms())
@@ -88,7 +97,7 @@ def admit_new(
     check_quotas(transaction, [item], what)
     if isinstance(item, Volume):
         check_policies(transaction, [item], what)
-    return item
+    return item, warnings
 
 
 def replace_spec(

@@ -153,10 +153,10 @@ class ObjectApi:
         origin = RequestOrigin(current_author())
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
-            item = admit_new(
+            item, found = admit_new(
                 transaction, _KINDS[label], spec, object_id, what, membership=self._membership, clock=self._clock
             )
-            found = data_warnings(transaction, [item])
+            found += data_warnings(transaction, [item])
             if isinstance(item, Service):
                 found += declare_access_rules(transaction, [item], [name_of(item)], what)
             transaction.create(item)

@@ -27,6 +27,8 @@ class ServiceCensus(NamedTuple):
     #: The number of replicas that are not meant to run: a stopped container, or replicas that have completed and are
     #: not restarted.
     at_rest: int
+    #: The IDs of the nodes on which tasks are running, without the nodes that are down.
+    node_ids: frozenset[str]
 
 
 class Census:
@@ -72,11 +74,13 @@ class Census:
 
 def _count(service: Service, tasks: Sequence[Task], down: Container[str]) -> ServiceCensus:
     pending = (task for task in tasks if task.status.state <= task_states.PENDING and task_states.should_run(task))
+    running = (task for task in tasks if task.status.state == task_states.RUNNING)
     return ServiceCensus(
         count_tasks(service, tasks, down),
         Counter(task_states.state_name(task.status.state) for task in tasks),
         min((task.meta.created_at_unix_ms for task in pending), default=None),
         _at_rest(service, tasks),
+        frozenset(task.node_id for task in running if task.node_id not in down),
     )
 
 

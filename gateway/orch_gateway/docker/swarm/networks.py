@@ -155,7 +155,7 @@ async def create_network(request: ApiRequest) -> web.Response:
         await stack_deploys.redeploy(request, network, spec, warnings)
         return web.json_response({"Id": network.id, "Warning": ""}, status=201)
     created = await request.backend.client.networks.create(spec)
-    return web.json_response({"Id": created.value.id, "Warning": "; ".join(warnings)}, status=201)
+    return web.json_response({"Id": created.value.id, "Warning": "; ".join((*warnings, *created.warnings))}, status=201)
 
 
 async def remove_network(request: ApiRequest) -> web.Response:

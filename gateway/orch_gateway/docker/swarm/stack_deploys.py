@@ -18,6 +18,7 @@ from aiohttp import web
 from orch import FailedPrecondition
 from orch_gateway.docker.routing import ApiRequest
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.network.new_networks import with_stored_defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 
@@ -90,7 +91,7 @@ async def redeploy(request: ApiRequest, network: Network, spec: NetworkSpec, ign
     """
     client = request.backend.client
     name = spec.annotations.name
-    old, new = _settings(network.spec), _settings(spec)
+    old, new = _settings(network.spec), _settings(with_stored_defaults(spec, network.spec))
     if changed := ", ".join(key for key in old if old[key] != new[key]):
         why = f"{changed} of a network cannot change"
         if all(each.pending_delete for each in await client.services.list(stack=network.stack_id)):

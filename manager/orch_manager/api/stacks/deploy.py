@@ -151,7 +151,7 @@ class DeploymentPlanner:
         check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
         self._write_stack()
         # These updates are added after the stack is written, because they must not cause a new release.
-        self._result.updates += self._same_spec_updates
+        self._result.updates += [*self._same_spec_updates, *self._parts.confirmed_networks]
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
         self._result.updates += move_routes_and_ports(self._reader, self._result.stack_id, written, self._now_ms)

@@ -26,11 +26,13 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.ingress.route_secrets import route_with_secret
 from orch_model.labels import SUPERSEDED_LABEL
+from orch_model.network.new_networks import new_network, with_stored_defaults
 from orch_model.volumes.policies import POLICIES, SLOT, record_name
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
     Config,
     Network,
+    Node,
     Secret,
     Stack,
     StackRelease,
@@ -99,6 +101,9 @@ class StackParts:
         self._configs: dict[str, str] = {}
         #: The specs of the networks that the deploy creates, by ID.
         self.new_networks: dict[str, NetworkSpec] = {}
+        #: The networks for which the file now spells out what was a default, such as ``enable_ipv6: false``, or no
+        #: longer does. They must be written, but are no change to the stack.
+        self.confirmed_networks: list[Network] = []
 
     def deploy(self) -> None:
         """Adds the writes for the stack's networks, secrets, configs and volumes to the deployment.
@@ -154,21 +159,29 @@ class StackParts:
         reason = f"{label} {name} exists and belongs to {owner_text}"
         raise AlreadyExists(self._what, reason, f"rename it, declare it external, or remove that {label} first")
 
-    def _network(self, spec: NetworkSpec) -> None:
-        current: Network | None = self.own(Network, spec.annotations.name)
+    def _create_network(self, requested: NetworkSpec) -> None:
+        decided = new_network(requested, self._reader.all(Node))
+        spec = decided.spec
+        try:
+            self._subnets.take(spec)
+        except AllocationError as error:
+            reason = f"network {spec.annotations.name}: {error}"
+            raise FailedPrecondition(self._what, reason, error.advice) from error
+        check_team_subnets(self._reader, self._result.team, spec, self._what)
+        new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
+        self.new_networks[new.id] = spec
+        self.networks[spec.annotations.name] = new.id
+        self._result.creates.append(new)
+        self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+        self._result.changes[-1].remark = decided.remark
+        self._result.warnings += decided.warnings
+
+    def _network(self, requested: NetworkSpec) -> None:
+        current: Network | None = self.own(Network, requested.annotations.name)
         if current is None:
-            try:
-                self._subnets.take(spec)
-            except AllocationError as error:
-                reason = f"network {spec.annotations.name}: {error}"
-                raise FailedPrecondition(self._what, reason, error.advice) from error
-            check_team_subnets(self._reader, self._result.team, spec, self._what)
-            new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, team=self._result.team)
-            self.new_networks[new.id] = spec
-            self.networks[spec.annotations.name] = new.id
-            self._result.creates.append(new)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+            self._create_network(requested)
             return
+        spec = with_stored_defaults(requested, current.spec)
         self.networks[spec.annotations.name] = current.id
         differing = field_changes(current.spec, spec)
         fixed = [change.path for change in differing if not change.path.startswith("labels.")]
@@ -179,13 +192,15 @@ class StackParts:
             )
             spec = current.spec
             differing = []
+        edited = copy_of(current)
+        edited.spec.CopyFrom(spec)
         if differing or current.pending_delete:
-            edited = copy_of(current)
-            edited.spec.CopyFrom(spec)
             edited.pending_delete = False  # The network may have been pruned by a deploy that then failed.
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, differing)
             return
+        if _choices(spec) != _choices(current.spec):
+            self.confirmed_networks.append(edited)
         self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
 
     def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
@@ -362,3 +377,8 @@ class StackParts:
             else:
                 self._result.updates.append(item)
                 self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)
+
+
+def _choices(spec: NetworkSpec) -> tuple[bool, ...]:
+    """Returns the fields that say whether the user or the cluster has chosen a network's encryption and IPv6."""
+    return spec.disable_encryption, spec.disable_ipv6, spec.has_ipv6_by_default

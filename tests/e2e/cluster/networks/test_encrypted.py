@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from orch_network.host.features import can_encrypt
+from support.cluster.chosen_addresses import join, replace_address
 from support.cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from support.cluster.route_lab import route_lab, service
 from support.cluster.shared_playgrounds import build_test_image, running_playground
@@ -50,14 +53,20 @@ def listen(playground: Playground, node: int) -> socket.socket:
     return capture
 
 
-def check_encrypted(capture: socket.socket) -> None:
-    """Checks that the captured traffic between tasks went through WireGuard, and that none of it shows `WORD`."""
+def packets(capture: socket.socket) -> list[bytes]:
+    """Returns the packets that have been captured so far."""
     captured = []
     while not captured or captured[-1]:
         try:
             captured.append(capture.recv(65_535))
         except BlockingIOError:
             captured.append(b"")
+    return captured
+
+
+def check_encrypted(capture: socket.socket) -> None:
+    """Checks that the captured traffic between tasks went through WireGuard, and that none of it shows `WORD`."""
+    captured = packets(capture)
     ports = {int.from_bytes(item[36:38], "big") for item in captured if item[12:14] == b"\x08\x00" and item[23] == 17}
     assert 4790 in ports
     assert 4789 not in ports
@@ -87,3 +96,31 @@ def test_routes_work_on_an_encrypted_network(pair: Playground) -> None:
         with listen(pair, 2) as capture:
             assert site.post(f"/{WORD}").body.startswith(f"POST /{WORD} ")
             check_encrypted(capture)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_server_with_a_public_address_encrypts_before_a_second_one_joins(tmp_path: Path, busybox: str) -> None:
+    """With default settings, neither the first stack's network nor the ingress network shows its traffic later."""
+    if not can_encrypt():
+        pytest.skip("this kernel has no WireGuard (tests/e2e/guest runs this with one that has)")
+    # The addresses count as public, but have been out of use since RFC 7526.
+    first, second = "192.88.99.1", "192.88.99.2"
+    serve = f"echo {WORD} > /word; exec httpd -f -p 80 -h /"
+    web = {"image": "test:1", "command": ["sh", "-c", serve], "stop_signal": "KILL", "ports": ["8090:80"]}
+    hosts = Playground(f"public-{os.getpid()}", unique_subnet(1), tmp_path, workers=1, datastore="embedded")
+    with running_playground(hosts, "--no-cluster"):
+        replace_address(hosts, 1, f"{first}/24")
+        replace_address(hosts, 2, f"{second}/24")
+        hosts.run_on(1, "orch", "cluster", "init", "--advertise-addr", first)
+        build_test_image(hosts, Path(busybox))
+        assert "shop_default (encrypted, because" in hosts.deploy("shop", json.dumps({"services": {"web": web}})).stdout
+        hosts.orch("service", "create", "--name", "bare", "--publish", "8091:80", "test:1", "sh", "-c", serve)
+        join(hosts, 2, second, first)
+        with listen(hosts, 2) as capture:
+            urls = [f"http://{second}:{port}/word" for port in (8090, 8091)]
+            fetch = partial(hosts.run_on, 2, busybox, "wget", "-Y", "off", "-qO-", *urls, ok=False)
+            wait_for(lambda: fetch().stdout.split() == [WORD, WORD], "answers through the second node", 60)
+            captured = packets(capture)
+        assert any(packet[23:24] == b"\x11" and packet[36:38] == (4790).to_bytes(2) for packet in captured)
+        assert not any(WORD.encode() in packet for packet in captured)
