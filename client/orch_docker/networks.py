@@ -151,7 +151,7 @@ def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
         disable_ipv4="EnableIPv4" in body and not body.flag("EnableIPv4"),
         ipam=_read_ipam(body.child("IPAM")),
     )
-    # Clients of this API version send EnableIPv6=false unless asked for IPv6, so false leaves the choice to the cluster.
+    # Clients of this API version send EnableIPv6=false by default, so false leaves the choice to the cluster.
     spec.enable_ipv6 = body.flag("EnableIPv6") or any(":" in pool.subnet for pool in spec.ipam.pools)
     ignored = list(body.child("IPAM").mapping("Options"))
     for name, value in body.mapping("Options").items():

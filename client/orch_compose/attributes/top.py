@@ -29,7 +29,7 @@ NETWORK: Final[Table] = {
     "driver": supported(note="overlay, macvlan, ipvlan; bridge and default are read as overlay, with a warning"),
     "driver_opts": supported(
         Shape.PAIRS,
-        "mtu; cloud-metadata; overlay: encrypted, on nodes with WireGuard; "
+        "mtu; cloud-metadata; overlay: encrypted, on nodes with WireGuard, and the default on public addresses; "
         "macvlan and ipvlan: parent, macvlan_mode, ipvlan_mode",
     ),
     "ipam": supported(
@@ -52,7 +52,9 @@ NETWORK: Final[Table] = {
     "attachable": supported(),
     "labels": supported(LABELS),
     "enable_ipv4": supported(note="false: IPv6 only"),
-    "enable_ipv6": supported(note="implied by an IPv6 subnet in ipam"),
+    "enable_ipv6": supported(
+        note="implied by an IPv6 subnet in ipam; the default if a node has only an IPv6 default route"
+    ),
     "x-": EXTENSION,
 }
 

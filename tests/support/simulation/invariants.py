@@ -90,10 +90,10 @@ class Invariants:
 
     def _addresses(self, reader: StoreReader) -> None:
         taken: dict[tuple[str, str], str] = {}
-        subnets: dict[ipaddress.IPv4Network, str] = {}
+        subnets: dict[ipaddress.IPv4Network | ipaddress.IPv6Network, str] = {}
         for network in reader.all(Network):
             for pool in network.ipam.pools:
-                subnet = ipaddress.IPv4Network(pool.subnet)
+                subnet = ipaddress.ip_network(pool.subnet)
                 for theirs, other in subnets.items():
                     if theirs.overlaps(subnet):
                         self.broken.append(f"networks {other} and {network.id} overlap: {theirs}, {subnet}")

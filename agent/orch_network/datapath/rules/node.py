@@ -72,6 +72,8 @@ def node_ruleset(
         Chain("postrouting", "nat", Hook.POSTROUTING, SRCNAT): postrouting,
         Chain("masqueraded", "filter", Hook.POSTROUTING, SRCNAT + 1): masqueraded,
     }
+    if family is IPV4:
+        chains[Chain("unroutable", "filter", Hook.PREROUTING, FILTER)] = _unroutable()
     return Ruleset(chains, node_sets(family))
 
 
@@ -83,6 +85,18 @@ def _sources(family: Family) -> list[Rule]:
             "a packet that poses as a router's would join its connections",
             f"{_from_uplink_pool(family)} {NOT_FROM_ROUTERS} {FAILS_REVERSE_PATH} drop",
         )
+    ]
+
+
+def _unroutable() -> list[Rule]:
+    """Returns the rule that refuses a task's connection at once if the host has no IPv4 route to its destination.
+
+    Most programs try IPv4 first, because a task's IPv6 address is not global. The kernel's own ICMP errors are
+    rate-limited, so on an IPv6-only host they would wait for seconds before they tried IPv6.
+    """
+    has_no_route = "fib daddr type unicast fib daddr . mark oif 0"
+    return [
+        Rule("without a route, let tasks try IPv6", f"{FROM_ROUTERS} {TCP_SYN} {has_no_route} reject with tcp reset")
     ]
 
 
