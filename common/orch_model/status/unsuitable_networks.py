@@ -21,8 +21,8 @@ def unsuitable_network_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             Severity.WARNING,
             "node",
             name,
-            "has no WireGuard, so new networks are not encrypted although nodes use public addresses",
-            "it also gets no tasks of encrypted networks, and does not serve their published ports and routes",
+            "cannot encrypt, so new networks are unencrypted, and encrypted networks do not reach this node",
+            "it has no WireGuard, which the cluster needs because nodes use public addresses",
             sentence(f"on that host, {WIREGUARD_ADVICE}"),
             f"orch node inspect {quote(name)}",
         )
