@@ -12,6 +12,8 @@ case "${1:-}" in
   *) printf 'quickstart: unknown option %s: the only option is --setup-only\n' "$1" >&2; exit 2 ;;
 esac
 
+# The playground's nodes would refuse an unfit host, so find that out before any package is installed.
+if [ -z "${1:-}" ] && command -v python3 >/dev/null; then python3 -I common/orch_model/host_check.py; fi
 ORCH_VENV=.venv deploy/prepare-host.sh --no-dev-tools
 orch="$PWD/.venv/bin/orch"
 if [ "${1:-}" = --setup-only ]; then
@@ -44,11 +46,6 @@ eval "$host"
 
 files=(compose-examples/hello/stack.yml compose-examples/hello/https.yml)
 url=https://hello.localhost
-# Ubuntu 22.04 has an older one. In a pipe, grep could exit first and make HAProxy fail.
-if ! grep -Eq 'version (2\.[6-9]|[3-9]\.)' <<<"$(PATH=$PATH:/usr/sbin haproxy -v)"; then
-  say "Leaving out HTTPS, which needs HAProxy 2.6 or later"
-  files=("${files[0]}") url=http://172.31.250.11:8080
-fi
 say "Deploying a stack of three small web servers: orch deploy ${files[*]}"
 "$orch" deploy "${files[@]}"
 
@@ -62,8 +59,8 @@ say "Fetching $url"
 options=(--silent --show-error --fail --include --noproxy '*' --max-time 10 --resolve hello.localhost:443:172.31.250.11)
 root=$(mktemp)
 trap 'rm -f "$root"' EXIT
-if [[ $url == https:* ]]; then "$orch" route ca >"$root" && options+=(--cacert "$root"); fi
-curl "${options[@]}" "$url" ||
+"$orch" route ca >"$root"
+curl "${options[@]}" --cacert "$root" "$url" ||
   { echo "quickstart: $url is not responding: check orch status and orch logs hello_web" >&2; exit 1; }
 
 cat <<EOF

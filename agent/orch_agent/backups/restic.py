@@ -241,7 +241,7 @@ def _program(name: str, package: str) -> str:
 
 @cache  # a refusal is not cached
 def _require_version(program: str) -> None:
-    """Refuses a restic that cannot read compressed repositories, such as that of Ubuntu 22.04."""
+    """Refuses a restic that cannot read compressed repositories."""
     output = subprocess.run([program, "version"], capture_output=True, text=True, check=False, timeout=60).stdout
     found = re.match(r"restic (\d+)\.(\d+)", output)
     if found is None or (int(found[1]), int(found[2])) < (0, 14):

@@ -223,6 +223,12 @@ class CgroupBackend(ABC):
         """Removes the runtime's parent cgroup. Returns False if it is not empty."""
 
 
+def memory_controller_warning(problem: str) -> str:
+    """Returns the warning to give when a container has a memory limit but the memory controller is not available."""
+    advice = "if the kernel has it turned off, as on a Raspberry Pi, boot with cgroup_enable=memory"
+    return f"memory limit not set: the memory controller is {problem}; {advice}"
+
+
 def swap_warnings(limits: LimitsPlan) -> list[str]:
     """Returns the warning to give when a container has a swap limit but the kernel has no swap accounting.
 

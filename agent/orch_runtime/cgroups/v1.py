@@ -10,6 +10,7 @@ from orch_kernel import KernelError
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
     list_cgroups,
+    memory_controller_warning,
     processes_below,
     read_file,
     read_number,
@@ -99,7 +100,7 @@ class CgroupV1(CgroupBackend):
         directory = self._path("memory", name)
         if not directory:
             if "memory_bytes" in limits:
-                warnings.append("memory limit not set: the memory controller is not mounted")
+                warnings.append(memory_controller_warning("not mounted"))
             return
         if "memory_bytes" in limits:
             has_swap_limit = "memory_swap_bytes" in limits

@@ -11,6 +11,7 @@ from orch_runtime.cgroups.device_filter import assemble
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
     list_cgroups,
+    memory_controller_warning,
     processes_below,
     read_file,
     read_number,
@@ -138,12 +139,17 @@ class CgroupV2(CgroupBackend):
         for controller, file, value in writes:
             if controller in self.controllers and os.path.exists(f"{directory}/{file}"):
                 write_file(f"{directory}/{file}", value)
-            elif file == "memory.swap.max":
-                warnings += swap_warnings(limits)
             else:
-                warnings.append(f"{file} not set: the {controller} controller is not delegated to {self._parent}")
+                warnings += self._unavailable_warnings(controller, file, limits)
         warnings += self._set_devices(directory, limits.get("devices", []))
         return warnings
+
+    def _unavailable_warnings(self, controller: str, file: str, limits: LimitsPlan) -> list[str]:
+        if file == "memory.max":
+            return [memory_controller_warning(f"not delegated to {self._parent}")]
+        if file == "memory.swap.max":
+            return swap_warnings(limits)
+        return [f"{file} not set: the {controller} controller is not delegated to {self._parent}"]
 
     def _cpuset_writes(self, directory: str, limits: LimitsPlan) -> list[tuple[str, str, str]]:
         writes = []

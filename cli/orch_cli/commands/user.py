@@ -17,6 +17,7 @@ from orch_cli.output.contexts import check_destination, write_context
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
 from orch_cli.output.units import format_time
 from orch_model.access.teams import stated_name
+from orch_model.network.private_addresses import is_private_address
 from orch_model.nodes import manager_addresses
 from orch_model.status.user_problems import last_certificate
 from orch_proto.objects_pb2 import User
@@ -125,6 +126,8 @@ async def _run_issue(arguments: argparse.Namespace, *, is_new: bool) -> int:
     warn(*issued.warnings)
     write_context(context, path)
     note(f"valid until {format_time(issued.not_after_unix_ms)}; to use it, run: orch context import NAME {path}")
+    if not arguments.endpoint and all(is_private_address(parse_address(each).host) for each in endpoints):
+        note("the context has only private addresses; for use from outside, renew it with --endpoint PUBLIC_ADDRESS")
     return EXIT_OK
 
 

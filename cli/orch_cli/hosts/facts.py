@@ -92,7 +92,7 @@ async def read_facts(shell: RootShell, managers: Sequence[str] = ()) -> HostFact
     values = dict(line.split("=", 1) for line in lines if "=" in line)
     try:
         daemon = json_format.Parse(values["daemon"] or "{}", NodeInfoResponse(), ignore_unknown_fields=True)
-        files = {path: _decoded(values[path]) for path in HOST_FILES}
+        files = {path: _decoded(values.get(path, "")) for path in HOST_FILES}
         return HostFacts(
             hostname=daemon.hostname or values["hostname"],
             distribution=values["distribution"],

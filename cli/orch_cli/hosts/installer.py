@@ -1,8 +1,8 @@
 """Packs the running code into a source tree that ``deploy/install.sh`` installs on a host.
 
 The wheel also contains this file as ``orch_installer/__main__.py``, so that ``python3 WHEEL/orch_installer`` sets up a
-host. Nothing is installed at that point, so this file may import only the standard library of Python 3.10, which is the
-Python of Ubuntu 22.04.
+host. Nothing is installed at that point, so this file may import only the standard library. It must also start on a
+Python that is too old for orch, so that the installer can say why it refuses that host.
 """
 
 from __future__ import annotations

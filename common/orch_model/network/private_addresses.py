@@ -10,7 +10,7 @@ _PRIVATE: Final = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168
 TUNNEL_GUIDE: Final = "/opt/orch/share/docs/guides/nat.md"
 OUTSIDE_PRIVATE_NETWORK_ADVICE: Final = (
     "if the new host is not on the cluster's private network, attach it to that network, or first move the cluster "
-    "with `orch node set-address --advertise-addr PUBLIC_ADDRESS` on each of its nodes. "
+    "with `orch node set-address --advertise-addr PUBLIC_ADDRESS` on each of its nodes, managers last. "
     f"Hosts without a public address of their own need a tunnel: see {TUNNEL_GUIDE}"
 )
 

@@ -50,7 +50,7 @@ def test_the_archive_holds_the_running_code() -> None:
 
 
 def test_the_wheels_installer_starts_on_an_older_python() -> None:
-    """Ubuntu 22.04's python3 is 3.10. install.sh then finds a newer one, or says that there is none."""
+    """install.sh then refuses an old distribution with advice, or finds a newer Python."""
     without = "import sys; sys.modules['tomllib'] = sys.modules['importlib.resources.abc'] = None"
     script = f"{without}; import runpy; assert list(runpy.run_path(sys.argv[1])['source_files']())"
     run(sys.executable, "-S", "-c", script, ROOT / "cli/orch_cli/hosts/installer.py")

@@ -182,7 +182,7 @@ def test_v2_warns_about_missing_controllers(tmp_path: Path) -> None:
     """A limit whose controller is not delegated produces a warning."""
     backend = _fake_v2(tmp_path)
     backend.controllers = {"pids"}
-    assert any("memory controller" in text for text in backend.set_limits("c", {"memory_bytes": 100}))
+    assert any("cgroup_enable=memory" in text for text in backend.set_limits("c", {"memory_bytes": 100}))
 
 
 def test_v2_stats(tmp_path: Path) -> None:

@@ -5,6 +5,6 @@ Rules rarely change. Everything that changes often, such as ports, backends and 
 The text is run as root, and nft would resolve anything that resembles a host name. To rule out injection, these
 functions take only numbers and packed addresses, never a string from a request.
 
-The syntax must work with every libnftables from 1.0.2, which Ubuntu 22.04 has. Do not use anonymous sets, such as ``{
-tcp, udp }``, because a repair copies only named sets.
+The syntax must work with every libnftables from 1.0.2. Do not use anonymous sets, such as ``{ tcp, udp }``, because a
+repair copies only named sets.
 """

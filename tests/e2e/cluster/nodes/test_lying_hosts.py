@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 #: Answers the checks with $FREE and $BEFORE, and with $AFTER once it has been told to join. $MEANWHILE runs in between.
 HOST = """
-import os, subprocess, sys, time
+import base64, os, subprocess, sys, time
 daemon, script = os.environ["BEFORE"], ""
 for line in sys.stdin:
     script += line
@@ -33,6 +33,7 @@ for line in sys.stdin:
             subprocess.run(os.environ["MEANWHILE"], shell=True, check=True, input=b"", capture_output=True)
         print("distribution=debian", "release=12", "like=", "lacks=", "installed=", "hostname=liar", sep="\\n")
         print(f"time={time.time():.0f}", f"free={os.environ['FREE']}", f"daemon={daemon}", sep="\\n")
+        print("/proc/self/cgroup=" + base64.b64encode(b"1:memory:/").decode())
         print("manager=0" * ("echo manager=" in script), f"{mark} 0", sep="\\n", flush=True)
         script = ""
 """

@@ -141,11 +141,11 @@ def test_two_servers_become_a_cluster(tmp_path: Path, busybox: str) -> None:
             wait_for(lambda: first.orch(*fetch, ok=False).status == 0, "the overlay", 60)
 
             def is_reported() -> bool:
-                return "has the data-path address 203.0.113.20" in first.orch("status", ok=False).stdout
+                return "has the data-path address 198.51.100.20" in first.orch("status", ok=False).stdout
 
-            second.shell("ip link set switch up; ip address add 203.0.113.20/32 dev eth1")
-            second.orch("node", "set-address", "--data-path-addr", "203.0.113.20")
-            second.shell("ip address delete 203.0.113.20/32 dev eth1")
+            second.shell("ip link set switch up; ip address add 198.51.100.20/32 dev eth1")
+            second.orch("node", "set-address", "--data-path-addr", "198.51.100.20")
+            second.shell("ip address delete 198.51.100.20/32 dev eth1")
             wait_for(is_reported, "the lost address in the status", 90, pause_s=1)
             tasks = first.orch("ps", "--quiet").stdout
             second.orch("node", "set-address", "--advertise-addr", second.public)

@@ -127,7 +127,7 @@ def test_an_earlier_state_can_be_chosen(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_later_restic_takes_the_place_of_one_that_is_too_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The advice for Ubuntu 22.04 works without a restart of orchd."""
+    """The advice works without a restart of orchd."""
 
     def install(version: str) -> str:
         program = tmp_path / version / "restic"
