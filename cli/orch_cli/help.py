@@ -39,6 +39,10 @@ EXAMPLES: Final[Mapping[str, Mapping[str, str]]] = {
         "Create a cluster of one node": "orch cluster init",
         "Choose the address that other nodes connect to": "orch cluster init --advertise-addr 10.0.0.1",
     },
+    "node firewall": {
+        "Show what this host's firewall must let in": "orch node firewall",
+        "Open those ports on another host": "orch node firewall --apply root@10.0.0.2",
+    },
     "node add": {"Install orch on two hosts, and add them as workers": "orch node add root@10.0.0.2 root@10.0.0.3"},
     "node drain": {"Empty a node for maintenance, including its volumes": "orch node drain --move-volumes node-2"},
     "stack deploy": {

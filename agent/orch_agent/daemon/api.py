@@ -16,7 +16,7 @@ from orch_agent.daemon.cluster_node import ClusterNode
 from orch_agent.daemon.manager_state import StateBackup
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.target_restore import CANNOT_RESTORE, TargetReader
-from orch_agent.firewall.needs import NodeFacts
+from orch_agent.firewall.needs import FirewallFacts
 from orch_agent.firewall.openings import HostOpenings
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
@@ -193,7 +193,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         openings = HostOpenings(options.state_dir, is_automatic=options.firewall)
         if request.remove:
             return await asyncio.to_thread(openings.close)
-        facts = NodeFacts(manager_port=parse_address(options.listen_address).port)
+        facts = FirewallFacts(manager_port=parse_address(options.listen_address).port)
         return await asyncio.to_thread(openings.open, request.open, facts)
 
     async def Shutdown(self, request: daemon.ShutdownRequest, context: _Context) -> daemon.ShutdownResponse:  # noqa: N802, ARG002

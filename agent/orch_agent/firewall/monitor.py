@@ -11,7 +11,7 @@ from typing import Final
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import FirewallCommandFailed, LinkLost, LinkRefused
 from orch_agent.faults import FaultBoundary
-from orch_agent.firewall.needs import NodeFacts
+from orch_agent.firewall.needs import FirewallFacts
 from orch_agent.firewall.openings import HostOpenings
 from orch_agent.firewall.ports import service_ports
 from orch_agent.host.membership import NodeMembership
@@ -137,7 +137,7 @@ class OpeningsMonitor:
                     await self._maintain(facts)
             await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
-    async def _maintain(self, facts: NodeFacts) -> None:
+    async def _maintain(self, facts: FirewallFacts) -> None:
         self._has_failed = True
         try:
             await asyncio.to_thread(self._openings.maintain, facts)
@@ -152,13 +152,13 @@ class OpeningsMonitor:
         if not addresses:
             managers = (parse_address(manager).host for manager in membership.managers)
             addresses = self._openings.record.addresses.union(filter(_is_remote, (*assigned.peers, *managers)))
-        return addresses - {membership.host, membership.data_path_address}
+        return addresses - {membership.data_path_address}
 
-    def _facts(self) -> NodeFacts:
+    def _facts(self) -> FirewallFacts:
         assigned, membership = self._assigned(), self._membership()
         is_assigned = bool(assigned.leadership_id)
         ports = service_ports(self._published(), assigned.services, serves_routes=False)
-        return NodeFacts(
+        return FirewallFacts(
             is_manager=self._is_manager(),
             serves_routes=assigned.ingress is not None or not is_assigned,
             manager_port=parse_address(membership.listen_address).port,

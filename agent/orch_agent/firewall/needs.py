@@ -19,7 +19,7 @@ NODE_OPENINGS: Final = frozenset((TASKS, NODES, JOIN, ROUTES))
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFacts:
+class FirewallFacts:
     """The facts about a node that decide what its host's firewall must accept. The default is a node in no cluster."""
 
     is_manager: bool = False
@@ -48,7 +48,7 @@ class Need:
     address: str = ""
 
 
-def node_needs(facts: NodeFacts, firewalls: Sequence[Firewall]) -> Iterator[Need]:
+def node_needs(facts: FirewallFacts, firewalls: Sequence[Firewall]) -> Iterator[Need]:
     """Yields what a node needs in the firewalls of its host. Several needs can have the same key."""
     unmarked = [firewall for firewall in firewalls if not firewall.accepts_mark]
     for firewall in unmarked:
@@ -69,7 +69,7 @@ def node_needs(facts: NodeFacts, firewalls: Sequence[Firewall]) -> Iterator[Need
             yield Need(key, f"{port.port}/{port.protocol}, which {port.purpose} publishes", rules)
 
 
-def is_obsolete(key: str, address: str, facts: NodeFacts) -> bool:
+def is_obsolete(key: str, address: str, facts: FirewallFacts) -> bool:
     """Returns whether the rules of an earlier `Need` must go, because their node, role or published port has gone."""
     if key == JOIN:
         return not facts.is_manager
@@ -90,7 +90,7 @@ def rules_for(traffic: Iterable[Traffic], firewalls: Sequence[Firewall]) -> tupl
     return tuple(dict.fromkeys(rule for each in traffic for firewall in firewalls for rule in firewall.rules(each)))
 
 
-def _join_need(facts: NodeFacts, firewalls: Sequence[Firewall]) -> Need:
+def _join_need(facts: FirewallFacts, firewalls: Sequence[Firewall]) -> Need:
     """Returns the need for the join port. A worker's has no rules, but its consent applies after a promotion."""
     port = IncomingPort("tcp", facts.manager_port + defaults.JOIN_PORT_OFFSET, "joining", is_forwarded=False)
     description = f"{port.port}/tcp for hosts that join with a token"
@@ -111,7 +111,7 @@ def _port_traffic(port: IncomingPort) -> Iterator[Traffic]:
         yield Traffic(Hook.INPUT, f"{purpose} {address}".strip(), port.protocol, ports, destination=address)
 
 
-def _node_traffic(facts: NodeFacts, address: str) -> Iterator[Traffic]:
+def _node_traffic(facts: FirewallFacts, address: str) -> Iterator[Traffic]:
     cluster_ports = {
         "tcp": range(facts.manager_port, facts.manager_port + 1),
         "udp": range(facts.udp_ports[0], facts.udp_ports[1] + 1),

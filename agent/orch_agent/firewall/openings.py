@@ -12,11 +12,11 @@ from typing import Final
 
 from orch_agent.errors import FirewallCommandFailed
 from orch_agent.firewall.detection import detect_firewalls
-from orch_agent.firewall.needs import Need, NodeFacts, is_obsolete, node_needs, rules_for
+from orch_agent.firewall.needs import FirewallFacts, Need, is_obsolete, node_needs, rules_for
 from orch_agent.firewall.programs import run_command
 from orch_agent.firewall.record import FirewallRecord, RecordedRule, RecordFile
 from orch_agent.firewall.rules import Firewall, Firewalld, Rule, Traffic
-from orch_model.network.firewall_openings import NODES, TASKS
+from orch_model.network.firewall_openings import JOIN, NODES, TASKS
 from orch_network.kernel.nftables import Hook
 from orch_proto.daemon_pb2 import FirewallOpening, HostFirewallResponse
 from orch_rpc.errors import FailedPrecondition
@@ -27,6 +27,7 @@ log = loggers.get("firewall")
 _CHANGING: Final = threading.Lock()
 #: The rules that let tasks pass firewalld. In other firewalls, the rule for the mark does that, also without consent.
 _WITHOUT_CONSENT: Final = frozenset(Firewalld("firewalld", {}, accepts_mark=False).task_rules())
+_ALLOW_NODES: Final = "orch node firewall --allow-nodes"
 #: An address that is reserved for documentation (RFC 5737).
 _EXAMPLE_CLIENT: Final = "203.0.113.7"
 
@@ -94,7 +95,7 @@ class HostOpenings:
         #: The latest record. A change replaces it, so other threads may read it.
         self.record = self._file.load()
 
-    def open(self, keys: Collection[str], facts: NodeFacts) -> HostFirewallResponse:
+    def open(self, keys: Collection[str], facts: FirewallFacts) -> HostFirewallResponse:
         """Records the consent to the openings with these keys, adds their rules, and describes all openings.
 
         Raises:
@@ -115,7 +116,7 @@ class HostOpenings:
             except FirewallCommandFailed as error:
                 commands = (rule.add for need in chosen or needs for rule in need.rules)
                 left = [command for command in commands if command not in changes.ran]
-                raise _failure("cannot open this host's firewall", error, left) from error
+                raise _failure("cannot configure this host's firewall", error, left) from error
 
     def close(self, *, keeps_tasks: bool = False) -> HostFirewallResponse:
         """Withdraws all consent, and removes the rules that orch has added.
@@ -138,7 +139,7 @@ class HostOpenings:
                 raise _failure("cannot close this host's firewall", error, left) from error
             return HostFirewallResponse(ran=changes.ran)
 
-    def maintain(self, facts: NodeFacts) -> None:
+    def maintain(self, facts: FirewallFacts) -> None:
         """Removes the rules that are obsolete, and adds those that are agreed and new or lost.
 
         A rule of a firewall that saves its rules is added only once, because only the administrator can remove it.
@@ -161,7 +162,7 @@ class HostOpenings:
                     if is_allowed and (need.key, rule) not in saved:
                         changes.add(need, rule)
 
-    def _firewalls(self, facts: NodeFacts) -> list[Firewall]:
+    def _firewalls(self, facts: FirewallFacts) -> list[Firewall]:
         return detect_firewalls(uses_mark=self._is_automatic, data_path_address=facts.data_path_address)
 
     @contextmanager
@@ -178,39 +179,44 @@ class HostOpenings:
                     self._file.save(changes.record)
 
     @staticmethod
-    def _remove_obsolete(changes: _Pass, facts: NodeFacts) -> None:
+    def _remove_obsolete(changes: _Pass, facts: FirewallFacts) -> None:
         for recorded in changes.record.rules[::-1]:
             if is_obsolete(recorded.key, recorded.address, facts):
                 changes.remove(recorded)
 
     def _describe(
-        self, changes: _Pass, needs: Sequence[Need], firewalls: Sequence[Firewall], facts: NodeFacts
+        self, changes: _Pass, needs: Sequence[Need], firewalls: Sequence[Firewall], facts: FirewallFacts
     ) -> HostFirewallResponse:
         openings: dict[str, FirewallOpening] = {}
         notes = []
         for need in needs:
+            if not need.rules and not self._is_automatic:
+                continue
             opening = openings.setdefault(need.key, FirewallOpening(key=need.key, is_open=True))
             opening.description = need.description
             for rule in need.rules:
-                if not changes.is_present(rule) and rule.add not in opening.commands:
-                    opening.commands.append(rule.add)
+                if not changes.is_present(rule):
+                    opening.is_open = False
+                    opening.commands[:] = dict.fromkeys([*opening.commands, rule.add])
                 elif refusal := changes.refusal(rule):
                     opening.is_open = False
                     notes.append(f"orch does not replace your rule `{refusal}`. Delete it to open that port.")
-            # Only the daemon can follow the nodes and the node's role, and it needs the consent for that.
-            needs_consent = not need.rules and not need.address and self._is_automatic
-            if opening.commands or (needs_consent and need.key not in changes.record.agreed):
-                opening.is_open = False
+        # No command can open a port for a later node or a later promotion. The daemon does that, once it has consent.
+        if self._is_automatic and NODES in openings and NODES not in changes.record.agreed:
+            openings[NODES].is_open = False
+            openings[NODES].commands[:] = [_ALLOW_NODES]
+        if JOIN in openings and not facts.is_manager:
+            openings[JOIN].is_open = JOIN in changes.record.agreed
         if firewalls:
             notes += self._notes(firewalls, facts, needs)
         names = [firewall.name for firewall in firewalls]
         return HostFirewallResponse(firewalls=names, openings=openings.values(), ran=changes.ran, notes=notes)
 
-    def _notes(self, firewalls: Sequence[Firewall], facts: NodeFacts, needs: Sequence[Need]) -> Iterator[str]:
+    def _notes(self, firewalls: Sequence[Firewall], facts: FirewallFacts, needs: Sequence[Need]) -> Iterator[str]:
         if not self._is_automatic:
             yield "orchd runs with --firewall=off, so repeat this command whenever a node joins or a port is published."
         if any(not rule.is_saved for need in needs if need.key != TASKS for rule in need.rules):
-            restores = "orch restores them if it has added them" if self._is_automatic else "save them yourself"
+            restores = "orch restores those of --apply" if self._is_automatic else "save them yourself"
             yield f"This firewall loses added rules at a reload or a reboot; {restores}."
         if any(isinstance(firewall, Firewalld) for firewall in firewalls):
             yield (

@@ -16,18 +16,19 @@ from orch_proto.daemon_pb2 import FirewallOpening, HostFirewallResponse
 
 
 def closed_openings(report: HostFirewallResponse, keys: Collection[str] = ()) -> list[FirewallOpening]:
-    """Returns the openings that are still closed, only those with `keys` if any are given."""
-    return [each for each in report.openings if not each.is_open and (not keys or each.key in keys)]
+    """Returns the openings that are still closed, only those with `keys` if any are given.
+
+    The result is empty if no command is left to run, as when only a worker's join port is closed.
+    """
+    closed = [each for each in report.openings if not each.is_open and (not keys or each.key in keys)]
+    return closed if any(each.commands for each in closed) else []
 
 
 def opening_lines(openings: Sequence[FirewallOpening]) -> list[str]:
     """Formats closed openings as a shell script, with a comment that says what each command is for."""
     lines = []
     for opening in openings:
-        commands = list(opening.commands)
-        if opening.key == NODES and not commands:
-            commands = ["orch node firewall --allow-nodes"]
-        lines += [f"    # {opening.description}", *(f"    sudo {command}" for command in commands)]
+        lines += [f"    # {opening.description}", *(f"    sudo {command}" for command in opening.commands)]
     return lines
 
 
@@ -46,10 +47,10 @@ def agrees(
     if not closed:
         return False
     heading = f"The firewall of {host} ({', '.join(report.firewalls)}) must let in:"
-    note("\n".join([heading, "", *opening_lines(closed), ""]))
+    note("\n".join(["", heading, "", *opening_lines(closed), ""]))
     if yes or (can_ask() and ask("Open these ports?", "nothing was opened", "it needs your consent")):
         return True
-    note(f"The firewall is unchanged. To open it later, run: {later}\n")
+    note(f"The firewall is unchanged. To open it later, run: {later}")
     return False
 
 
@@ -82,10 +83,10 @@ async def open_agreed(daemon: orch.Daemon, keys: Collection[str]) -> None:
     except orch.OrchError as error:
         note(f"warning: {error}")
         return
-    if closed_openings(report, keys):
+    if any(each.key in keys and not each.is_open for each in report.openings):
         note("warning: a rule of the firewall keeps a port closed; see: orch node firewall")
-    elif keys != [NODES]:
-        note("The ports are open. To close them again, run: orch node firewall --remove\n")
+    elif report.ran:
+        note("The ports are open. `orch node firewall` shows them.")
 
 
 async def offer_on_manager(host: str, *, yes: bool) -> None:

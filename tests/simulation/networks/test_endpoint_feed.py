@@ -251,3 +251,33 @@ def test_a_renumbering_that_does_not_fit_ends_the_session(steps: list[int], *, i
     with pytest.raises(AssignmentSequenceError, match="does not have the endpoints"):
         node.apply([zstandard.compress(batch.SerializeToString())], (), is_complete=True)
     assert not node.digests()
+
+
+def test_every_node_learns_the_addresses_of_all_nodes() -> None:
+    """Even a node without tasks does, also for a host that has not connected yet, and across a change of leader."""
+
+    async def scenario() -> None:
+        async with attached(2) as harness:
+
+            async def further_addresses() -> set[str]:
+                await harness.settle()
+                (known,) = {node.agent.assigned.node_addresses for node in harness.nodes.values()}
+                assert known >= {"192.0.2.1", "192.0.2.2"}
+                return set(known - {"192.0.2.1", "192.0.2.2"})
+
+            behind_nat = {"address": "198.51.100.7"}
+            await harness.create(
+                Node(id="new", status=behind_nat, description={"source_addresses": ["fd00::7", "not an address"]}),
+                Node(id="neighbour", status=behind_nat),
+            )
+            assert await further_addresses() == {"198.51.100.7", "fd00::7"}
+            await harness.new_term()
+            for node in harness.nodes.values():
+                await node.attach()
+            assert await further_addresses() == {"198.51.100.7", "fd00::7"}
+            await harness.store.update(lambda transaction: transaction.delete(Node, "new"), reason="test")
+            assert await further_addresses() == {"198.51.100.7"}
+            await harness.edit(Node, "neighbour", lambda node: setattr(node.status, "address", "198.51.100.8"))
+            assert await further_addresses() == {"198.51.100.8"}
+
+    run(scenario())

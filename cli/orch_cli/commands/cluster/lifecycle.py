@@ -79,9 +79,10 @@ async def _run_init(arguments: argparse.Namespace) -> int:
             datastore=datastore(arguments),
             **addresses(arguments),
         )
+        print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
+        _print_notes(response.notes)
+        sys.stdout.flush()
         await open_agreed(daemon, await ask_for_openings(daemon, yes=arguments.yes))
-    print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
-    _print_notes(response.notes)
     if response.worker_join_command:
         print("\nTo install orch on more hosts and add them, run:\n\n    orch node add USER@HOST ...")
         print("\nTo survive the loss of any one host, add the first two with --role manager.")

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from orch_proto import defaults
-from support.cluster.playground_driver import Playground, unique_subnet, wait_for
+from support.cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from support.cluster.shared_playgrounds import build_test_image
 from support.hosts import outside
 from support.hosts.outside import OutsideHost, outside_host
@@ -21,6 +24,7 @@ pytestmark = [pytest.mark.timeout(600)]
 API_PORT = defaults.MANAGER_PORT
 JOIN_PORT = API_PORT + defaults.JOIN_PORT_OFFSET
 LIMIT_S = 60.0
+UNINSTALL = Path(__file__).parents[4] / "deploy/uninstall.sh"
 STACK = """
 services:
   web:
@@ -94,6 +98,47 @@ def test_the_cluster_ports_open_only_to_nodes(tmp_path: Path) -> None:
         assert not can_connect(second, first, API_PORT)
 
 
+def fake_ssh(playground: Playground, host: Host) -> None:
+    """Puts an `ssh` on PATH that logs in to one host, on which orch seems to be installed."""
+    orch = playground.folder / "installed-orch"
+    orch.write_text(f'#!/bin/sh\nshift 2\nexec {ORCH} --host unix://{host.node.manager_socket} "$@"\n')
+    login = f"mount -t tmpfs opt /opt; install -D {orch} /opt/orch/venv/bin/orch; exec sh"
+    ssh = playground.folder / "bin/ssh"
+    ssh.write_text(f"#!/bin/sh\nexec nsenter --net={host.node.namespace_path} unshare --mount sh -ec '{login}'\n")
+    ssh.chmod(0o755)
+
+
+@pytest.mark.long
+def test_node_add_asks_about_both_firewalls(tmp_path: Path) -> None:
+    """The questions lead to a working node. After a change of its address, the node gets back in by joining again."""
+    with servers(tmp_path, 2, "ufw") as (playground, (manager, worker), _):
+        manager.enable_ufw()
+        worker.enable_ufw()
+        fake_ssh(playground, worker)
+        manager.shell("orch cluster init")
+        assert "orch node firewall --apply" in manager.shell("orch node add root@new", ok=False).stderr
+        assert "orch: " not in manager.shell("ufw show added").stdout + worker.shell("ufw show added").stdout
+
+        keyboard, terminal = os.openpty()
+        with open(keyboard, "r+b", buffering=0) as screen, open(terminal, "r+b", buffering=0) as device:
+            screen.write(b"y\ny\n")
+            command = [str(ORCH), "--host", f"unix://{manager.node.manager_socket}", "node", "add", "root@new"]
+            added = subprocess.run(command, stdin=device, stderr=device, stdout=subprocess.PIPE, text=True, check=False)
+            questions = screen.read(65536).decode()
+        print(added.stdout, questions)
+        assert "node-2 is ready as a worker" in added.stdout
+        assert questions.count("Open these ports?") == 2
+        assert "warning" not in questions
+        assert "80/tcp" not in manager.shell("ufw show added").stdout, "a new node needs only the cluster ports"
+        assert "To open all" not in manager.shell("orch node firewall root@new").stdout
+
+        node_id = worker.shell("orch node info | grep Node:").stdout.split()[1]
+        address = f"{worker.node.address + 20}/{playground.layout.subnet.prefixlen}"
+        worker.shell(f"ip -4 address flush dev eth0; ip address add {address} dev eth0")
+        wait_for(lambda: "not connected" in worker.shell("orch node info").stdout, "the session to end", LIMIT_S)
+        assert f"({node_id}) joined the cluster" in join(worker, manager, "worker")
+
+
 def _ufw(host: Host) -> None:
     host.enable_ufw()
 
@@ -117,7 +162,7 @@ def _nftables(host: Host) -> None:
 def test_a_published_port_is_open_only_for_its_stack(
     tmp_path: Path, busybox: str, load: Callable[[Host], None], listing: str
 ) -> None:
-    """An opened port survives a reload. It closes when the stack goes, and opens again only for the same stack."""
+    """An opened port survives a reload. It closes when its stack goes, and when the node leaves or is uninstalled."""
     with servers(tmp_path, 1, "ufw", *IPTABLES) as (playground, (host,), stranger):
 
         def is_open() -> bool:
@@ -143,7 +188,13 @@ def test_a_published_port_is_open_only_for_its_stack(
         wait_for(is_open, "the port to open for its stack")
 
         host.shell("orch cluster leave --force")
-        assert "orch: " not in host.shell(listing).stdout.replace("orch: accept", "")
+        assert "orch: " not in host.shell(listing).stdout
+
+        assert "Ran:" in host.shell("orch node firewall --apply").stdout
+        (function,) = re.findall(r"(?ms)^close_firewall\(\).*?^}", UNINSTALL.read_text())
+        script = f"state={host.node.state_dir}; {function}; close_firewall; close_firewall"
+        assert not host.shell(f"bash -euo pipefail -c {shlex.quote(script)}").stdout
+        assert "orch: " not in host.shell(listing).stdout
 
 
 @pytest.mark.long
@@ -157,7 +208,7 @@ def test_firewalld_lets_tasks_out_and_nodes_in(tmp_path: Path, busybox: str) -> 
         playground.deploy("shop", STACK)
 
         def task_connects(address: object, port: int) -> bool:
-            command = ("exec", "shop_web", "nc", "-z", "-w", "2", str(address), str(port))
+            command = ("exec", "shop_web", "sh", "-c", f"nc -w 2 {address} {port} </dev/null")
             return playground.orch(*command, ok=False).status == 0
 
         wait_for(lambda: task_connects(stranger.layout.address, outside.PORT), "a way out", LIMIT_S)
@@ -172,3 +223,45 @@ def test_firewalld_lets_tasks_out_and_nodes_in(tmp_path: Path, busybox: str) -> 
 
         host.shell("orch cluster leave --force")
         assert host.shell("firewall-cmd --list-all-zones; firewall-cmd --permanent --list-all-zones").stdout == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mode", "rules", "listing"),
+    [
+        ("off", "ufw default deny outgoing; ufw --force enable", "ufw show added"),
+        ("off", f"{REJECT_ALL}{REJECT_ALL.replace('iptables', 'ip6tables')}", "iptables -S; ip6tables -S"),
+        ("auto", REJECT_ALL.replace("iptables", "iptables-legacy"), "iptables-legacy -S"),
+        ("auto", NFTABLES, "nft list table inet own"),
+    ],
+    ids=["ufw", "iptables", "legacy", "nftables"],
+)
+def test_the_commands_are_complete_where_the_mark_is_not_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, rules: str, listing: str
+) -> None:
+    """With --firewall=off, legacy iptables or another table, pasting the commands lets all traffic through."""
+    monkeypatch.setenv("ORCHD_FIREWALL", mode)
+    with servers(tmp_path, 2, "ufw", "iptables-legacy", *IPTABLES) as (_, (host, worker), _stranger):
+        host.shell("orch cluster init")
+        join(worker, host, "worker")
+        host.shell(rules)
+        before = host.shell(listing).stdout
+        host.shell("orch node firewall --apply; orch node firewall --remove")
+        assert host.shell(listing).stdout == before
+
+        shown = host.shell("orch node firewall").stdout.partition("To open all of these")[0]
+        host.shell("\n".join(line for line in shown.splitlines() if line.startswith("    ")))
+        assert "    sudo" not in host.shell("orch node firewall").stdout.partition("A client")[0]
+        host.shell("orch doctor network --format json | grep -cE '\"(overlay|egress|proxy|ports)\"' | grep -x 0")
+        assert can_connect(worker, host, API_PORT)
+
+
+@pytest.mark.long
+def test_a_failure_shows_the_commands_and_a_denying_rule_stays(tmp_path: Path) -> None:
+    """`ufw allow` would replace the administrator's `ufw deny`."""
+    with servers(tmp_path, 1, "ufw") as (playground, (host,), _):
+        host.shell("ufw deny 80/tcp; ufw --force enable")
+        assert "your rule `ufw deny 80/tcp`" in host.shell("orch node firewall --apply").stdout
+        assert "ufw deny 80/tcp" in host.shell("orch node firewall --remove; ufw show added").stdout
+        (playground.folder / "bin/ufw").unlink()
+        assert "ufw allow 443/tcp" in host.shell("orch node firewall", ok=False).stderr

@@ -27,6 +27,9 @@ for line in sys.stdin:
         print(mark, "shell", flush=True)
     elif line.startswith("root="):
         print(mark, "root", flush=True)
+    elif '"$output" $?' in line and "node firewall" in script:
+        print("{}", f"{mark} 0", sep="\\n", flush=True)
+        script = ""
     elif '"$output" $?' in line:
         if "cluster join" in script:
             daemon = os.environ["AFTER"]
