@@ -380,3 +380,12 @@ def test_templates() -> None:
     text = "services: {{web: {{image: x, configs: [c]}}}}\nconfigs: {{c: {{content: 'x', template_driver: {}}}}}\n"
     assert load(text.format("golang")).spec.configs[0].templated
     assert "template_driver" in problems(text.format("jinja"))[0]
+
+
+def test_turning_encryption_and_ipv6_off_differs_from_leaving_them_out() -> None:
+    """Only a network that leaves them out gets the cluster's defaults."""
+    text = "services: {web: {image: x}}\n"
+    (unset,) = load(text).spec.networks
+    (off,) = load(text + "networks: {default: {enable_ipv6: false, driver_opts: {encrypted: false}}}").spec.networks
+    assert (unset.disable_encryption, unset.disable_ipv6) == (False, False)
+    assert (off.disable_encryption, off.disable_ipv6, off.encrypted) == (True, True, False)
