@@ -120,7 +120,9 @@ remove_accepting_rules() {
     while read -r line; do
       case "$line" in
         'chain '*) read -r _ chain _ <<<"$line" ;;
-        *'accept what orch has marked'*) nft delete rule "$family" filter "$chain" handle "${line##* }" || true ;;
+        # nft does not show the comment of a rule that iptables has restored.
+        *'accept what orch has marked'* | *'0x10000000 == 0x10000000  counter '*' accept #'*)
+          nft delete rule "$family" filter "$chain" handle "${line##* }" || true ;;
       esac
     done < <(nft --handle list table "$family" filter 2>/dev/null)
   done

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -100,6 +99,7 @@ def create_switch(layout: Layout) -> None:
     tools.run("ip", "link", "set", layout.host_link, "up")
     tools.run("nft", "-f", "-", stdin=_nat_rules(layout))
     _claim_forwarding(layout)
+    _change_host_firewall(layout, "--insert")
 
 
 def create_node(layout: Layout, node: NodeLayout) -> None:
@@ -162,6 +162,19 @@ table ip {layout.table} {{
 """
 
 
+def _change_host_firewall(layout: Layout, action: str) -> None:
+    """Inserts or deletes the iptables rules that let the nodes connect out, on a host that has Docker or ufw.
+
+    These programs drop forwarded packets in iptables' chain FORWARD, which the playground's own table cannot override.
+    """
+    has_tools = tools.is_installed("iptables") and tools.is_installed("nft")
+    if not has_tools or not tools.attempt("nft", "list", "chain", "ip", "filter", "FORWARD"):
+        return
+    replies = ("-o", layout.host_link, "-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED")
+    for match in (("-i", layout.host_link), replies):
+        tools.attempt("iptables", action, "FORWARD", *match, "-j", "ACCEPT")
+
+
 def remove(layout: Layout) -> None:
     """Removes whatever remains of a playground's network from the host. The nodes' processes must have exited."""
     for node in layout.hosts:
@@ -170,9 +183,10 @@ def remove(layout: Layout) -> None:
         tools.run("ip", "link", "delete", layout.host_link)
     if layout.switch_path.exists():
         tools.run("ip", "netns", "delete", layout.switch)
+    _change_host_firewall(layout, "--delete")
     _release_forwarding(layout.name)
     # Adding first makes the removal succeed whether or not the table is there. Without nft there can be no table.
-    if shutil.which("nft", path="/usr/sbin:/sbin:/usr/bin:/bin") is not None:
+    if tools.is_installed("nft"):
         tools.run("nft", "-f", "-", stdin=f"add table ip {layout.table}\ndelete table ip {layout.table}\n")
 
 

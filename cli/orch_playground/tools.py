@@ -43,6 +43,11 @@ def find(tool: str) -> str:
     return path
 
 
+def is_installed(tool: str) -> bool:
+    """Returns whether the host has a tool."""
+    return shutil.which(tool, path=_PATH) is not None
+
+
 def scripts_directory() -> Path:
     """Returns the directory that holds `orch` and `orchd` of this installation."""
     user = [sysconfig.get_path("scripts", "posix_user")] if site.ENABLE_USER_SITE else []

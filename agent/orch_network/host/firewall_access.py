@@ -6,7 +6,6 @@ Instead, orch's table marks the packets that may pass, and one rule in each chai
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 from typing import Final
@@ -29,7 +28,6 @@ from orch_network.store import DesiredStateStore
 RULE_COMMENT: Final = "accept what orch has marked"
 _TABLE: Final = "filter"
 _HOOKS: Final = (Hook.INPUT, Hook.FORWARD, Hook.OUTPUT)
-_IPTABLES_PATHS: Final = ("/usr/sbin/iptables", "/sbin/iptables", "/usr/bin/iptables")
 _TRIES: Final = 5
 _KIND, _KEY = "firewall", "node"
 
@@ -112,34 +110,47 @@ class FirewallAccess:
         self._set_rules(is_wanted=False)
 
     def _set_rules(self, *, is_wanted: bool) -> None:
-        chains = [listed for family in (IPV4, IPV6) for listed in self._nftables.for_family(family).all_chains()]
-        for listed in dict.fromkeys(chains):  # chains of the inet family are listed twice
-            if listed.table == _TABLE and listed.chain.kind == "filter" and listed.chain.hook in _HOOKS:
-                # The chain may be gone, or its owner may refuse changes. If that blocks traffic, the probes report it.
-                with contextlib.suppress(KernelError):
-                    self._set_rule(listed, is_wanted=is_wanted)
+        """Inserts or deletes the accepting rules, and starts again if another program changes the ruleset meanwhile.
 
-    def _set_rule(self, listed: ListedChain, *, is_wanted: bool) -> None:
-        """Inserts the accepting rule at the top of one chain unless the chain has it, or deletes the rule.
-
-        The kernel refuses the change if the ruleset has changed since it was read. A concurrent reload could otherwise
-        end with two copies of the rule, or give the handle that is about to be deleted to another rule.
+        A concurrent reload could otherwise end with two copies of the rule, or give the handle that is about to be
+        deleted to another rule.
         """
         for _ in range(_TRIES):
-            batch = NftBatch(f"change chain {listed.chain.name}", listed.family, self._nftables.read_generation())
-            handles = self._nftables.find_rules(listed, RULE_COMMENT)
-            if not is_wanted:
-                for handle in handles:
-                    batch.delete_rule(listed, handle)
-            elif not handles:
-                batch.insert_rule(listed, _expressions(listed), RULE_COMMENT)
-            try:
-                self._nftables.commit(batch)
-            except KernelError as failure:
-                if failure.number != errno.ERESTART:
-                    raise
+            generation = self._nftables.read_generation()
+            for listed in self._filter_chains():
+                batch = NftBatch(f"change chain {listed.chain.name}", listed.family, generation)
+                try:
+                    self._queue_change(batch, listed, is_wanted=is_wanted)
+                    self._nftables.commit(batch)
+                except KernelError as failure:
+                    if failure.number in (errno.ERESTART, errno.EINTR):
+                        break
+                    continue  # The table's owner refuses changes. If that blocks traffic, the probes report it.
+                if batch.requests:
+                    generation += 1
             else:
                 return
+
+    def _filter_chains(self) -> list[ListedChain]:
+        chains = [listed for family in (IPV4, IPV6) for listed in self._nftables.for_family(family).all_chains()]
+        unique = dict.fromkeys(chains)  # chains of the inet family are listed for both IPv4 and IPv6
+        filters = [each for each in unique if each.chain.kind == "filter" and each.chain.hook in _HOOKS]
+        return [each for each in filters if each.table == _TABLE]
+
+    def _queue_change(self, batch: NftBatch, listed: ListedChain, *, is_wanted: bool) -> None:
+        handles = self._nftables.find_rules(listed, RULE_COMMENT)
+        if not is_wanted:
+            for handle in handles:
+                batch.delete_rule(listed, handle)
+        elif not handles and not self._is_unused(listed):
+            batch.insert_rule(listed, _expressions(listed), RULE_COMMENT)
+
+    def _is_unused(self, listed: ListedChain) -> bool:
+        """Returns whether a chain has no rules and accepts by policy, so that it needs no accepting rule.
+
+        It must not get one either: ``iptables -X`` deletes such a chain, and fails if a rule appears in it meanwhile.
+        """
+        return not listed.drops_by_policy and not any(self._nftables.rules(listed.family, _TABLE, listed.chain.name))
 
 
 def _expressions(listed: ListedChain) -> bytes:
@@ -149,6 +160,10 @@ def _expressions(listed: ListedChain) -> bytes:
     everything. nft in turn can only print the match of iptables if iptables is installed.
     """
     is_iptables_chain = listed.family != NFPROTO_INET and listed.chain.name in (hook.name for hook in _HOOKS)
-    if is_iptables_chain and any(map(os.path.exists, _IPTABLES_PATHS)):
+    if is_iptables_chain and _has_iptables():
         return accept_rule.iptables_expressions(limits.FIREWALL_MARK)
     return accept_rule.native_expressions(limits.FIREWALL_MARK)
+
+
+def _has_iptables() -> bool:
+    return any(os.access(f"{directory}/iptables", os.X_OK) for directory in (*os.get_exec_path(), "/usr/sbin", "/sbin"))

@@ -162,7 +162,7 @@ def test_other_bits_of_the_mark_are_kept_and_nobody_else_sets_this_one(lab: Lab)
 
 def test_the_rule_returns_once_and_leaves_when_asked(lab: Lab) -> None:
     """It is restored without a request, keeps its place below a ban, and enters no table but `filter`."""
-    with start(lab, f"table ip vpn {{ {chain('output', 'accept')} }}") as net:
+    with start(lab, f"table ip vpn {{ {chain('output', 'drop')} }}") as net:
         changes = net.call(protocol.OP_PING)["firewall_changes"]
         for reload in (CLOSED, "flush table inet filter"):
             nft(lab, reload)
@@ -211,7 +211,7 @@ def test_a_table_that_refuses_changes_is_no_error(lab: Lab) -> None:
     """The other tables still get the rule."""
     with subprocess.Popen(["nsenter", f"--net={lab.node_path}", "nft", "-i"], stdin=subprocess.PIPE) as owner:
         assert owner.stdin is not None
-        owner.stdin.write(f"table inet filter {{ flags owner; {chain('input', 'accept')} }}\n".encode())
+        owner.stdin.write(f"table inet filter {{ flags owner; {chain('input', 'drop')} }}\n".encode())
         owner.stdin.flush()
         until(lambda: "input" in nft(lab, "list ruleset"))
         with start(lab, DOCKER) as net:
