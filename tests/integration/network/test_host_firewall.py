@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +18,9 @@ from orch_network.host.firewall_access import RULE_COMMENT
 from orch_network.kernel.nftables import Hook, Nftables
 from orch_network.limits import FIREWALL_MARK
 from orch_network.protocol import PublishedPort, Task, TaskAddress
+from orch_playground import network as playground_network
+from orch_playground import tools
+from support.docker.clients import CACHE
 from support.network.client import NetworkClient
 from support.network.lab import Lab
 from support.network.netlab import BACK, FRONT, arrives, call_echo, task, tool, until
@@ -48,6 +54,27 @@ def nft(lab: Lab, commands: str) -> str:
 
 def count_rules(lab: Lab) -> int:
     return nft(lab, "list ruleset").count(RULE_COMMENT)
+
+
+def uninstall(lab: Lab) -> None:
+    """Runs the function of the uninstaller that removes the rules, twice."""
+    (function,) = re.findall(r"(?ms)^remove_accepting_rules\(\).*?^}", (ROOT / "deploy/uninstall.sh").read_text())
+    tool(lab.node_path, "bash", "-euo", "pipefail", "-c", f"{function}; remove_accepting_rules; remove_accepting_rules")
+
+
+@pytest.fixture
+def iptables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Puts the real iptables on PATH, and lets nft find its extensions."""
+    root = CACHE / "firewalls"
+    extensions = next(root.glob("usr/lib/*/xtables"), None)
+    if extensions is None:
+        pytest.skip(f"{root} has no iptables: run tests/scripts/install-firewalls.sh")
+    for name in ("iptables", "iptables-save", "iptables-restore"):
+        (tmp_path / name).write_text(f'#!/bin/sh\nLD_LIBRARY_PATH={extensions.parent} exec {root}/sbin/{name} "$@"\n')
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("XTABLES_LIBDIR", str(extensions))
+    monkeypatch.setattr(tools, "_PATH", os.environ["PATH"])
 
 
 def start(lab: Lab, firewall: str) -> NetworkClient:
@@ -201,10 +228,55 @@ def test_uninstalling_removes_the_rule_without_the_network_process(lab: Lab) -> 
     """The script's function runs on the real rules, and leaves the administrator's."""
     start(lab, f"{CLOSED}; {DOCKER}").close()
     lab.kill()
-    (function,) = re.findall(r"(?ms)^remove_accepting_rules\(\).*?^}", (ROOT / "deploy/uninstall.sh").read_text())
-    tool(lab.node_path, "bash", "-euo", "pipefail", "-c", f"{function}; remove_accepting_rules; remove_accepting_rules")
+    uninstall(lab)
     assert count_rules(lab) == 0
     assert nft(lab, "list table inet filter").count("icmpv6") == 2
+
+
+@pytest.mark.usefixtures("iptables")
+def test_iptables_can_save_and_restore_the_rule(lab: Lab) -> None:
+    """The restored rule is neither repeated nor overlooked by the uninstaller. Unused chains stay empty for `-X`."""
+
+    def own_rules() -> list[str]:
+        return [line for line in tool(lab.node_path, "iptables", "-S").splitlines() if RULE_COMMENT in line]
+
+    mark = f"{FIREWALL_MARK:#x}/{FIREWALL_MARK:#x}"
+    expected = [f'-A FORWARD -m mark --mark {mark} -m comment --comment "{RULE_COMMENT}" -j ACCEPT']
+    tool(lab.node_path, "sh", "-ec", "iptables -P INPUT ACCEPT; iptables -A FORWARD -j REJECT")
+    with start(lab, "list tables") as net:
+        assert own_rules() == expected
+        assert_connects(lab.client_path, NODE[:1], 8080)
+        tool(lab.node_path, "sh", "-ec", 'saved=$(iptables-save); echo "$saved" | iptables-restore')
+        assert net.reconcile() == []
+        assert own_rules() == expected
+        tool(lab.node_path, "iptables", "-A", "INPUT", "-j", "REJECT")
+        assert net.reconcile() == []
+        assert_blocked(lab.client_path, NODE[:1], 8080)
+    lab.kill()
+    uninstall(lab)
+    assert own_rules() == []
+
+
+@pytest.mark.usefixtures("iptables")
+def test_a_playground_connects_out_on_a_host_with_docker(lab: Lab) -> None:
+    """The client stands in for the playground's nodes. The rules leave with the playground."""
+    outside = Lab()
+    try:
+        lab.link_to(outside, "198.51.100.1", "198.51.100.2")
+        tool(lab.client_path, "ip", "route", "add", "default", "via", lab.NODE_ADDRESS)
+        tool(outside.node_path, "ip", "route", "replace", "default", "via", "198.51.100.1")
+        tool(outside.node_path, "ip", "link", "delete", "out0")
+        tool(lab.node_path, "sh", "-ec", "sysctl -qw net.ipv4.ip_forward=1; iptables -P FORWARD DROP")
+        lab.serve(outside.node_path, "outside", 80)
+        lab.serve(lab.client_path, "playground", 80)
+        change = partial(playground_network._change_host_firewall, Mock(host_link="out0"))
+        in_network_namespace(lab.node_path, change, "--insert")
+        assert_connects(lab.client_path, ("198.51.100.2",), 80)
+        assert_blocked(outside.node_path, CLIENT[:1], 80)
+        in_network_namespace(lab.node_path, change, "--delete")
+        assert tool(lab.node_path, "iptables", "-S", "FORWARD") == "-P FORWARD DROP\n"
+    finally:
+        outside.close()
 
 
 def test_a_table_that_refuses_changes_is_no_error(lab: Lab) -> None:

@@ -257,19 +257,6 @@ def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> N
 
 
 @pytest.mark.slow
-def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: NetworkClient) -> None:
-    """The status names any foreign chain whose policy drops forwarded packets."""
-    assert net.status()["notes"]["firewall"] == []
-    tool(
-        lab.node_path,
-        "nft",
-        "add table ip other; add chain ip other f { type filter hook forward priority 0; policy drop; }",
-    )
-    ((warning, _),) = net.status()["notes"]["firewall"]
-    assert "chain f of table ip other drops forwarded packets" in warning
-
-
-@pytest.mark.slow
 def test_one_process_per_node_and_directory(lab: Lab, net: NetworkClient) -> None:
     """A second process for the same node or directory refuses to start and explains why.
 

@@ -216,8 +216,8 @@ def _label_untranslated() -> list[Rule]:
     only labelled here. `_drop_untranslated` then decides.
     """
     return [
-        Rule("a neighbour may not pose as another program's container", f"{FAILS_REVERSE_PATH} drop"),
         Rule("connections that another program has translated", "ct status snat,dnat accept"),
+        Rule("a neighbour may not pose as another program's container", f"{FAILS_REVERSE_PATH} drop"),
         Rule(_FORWARDS_ONLY_FOR_ORCH, f"meta priority set {_NEEDS_SNAT_PRIORITY}"),
     ]
 
