@@ -103,7 +103,7 @@ def test_a_firewall_that_drops_published_ports_is_a_problem(lab: Lab) -> None:
     """It ends once the operator has followed the advice."""
 
     def is_reported() -> bool:
-        return "drops connections to its published ports" in lab.playground.orch("status", ok=False).stdout
+        return "does not admit clients to 8184" in lab.playground.orch("status", ok=False).stdout
 
     lab.deploy("walled", web=service("walled.example.com") | {"ports": ["8184:8080"]})
     node = lab.playground.node_layout(2).namespace_path
