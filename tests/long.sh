@@ -8,14 +8,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tests/scripts/groups.sh
 
-usual_parts=(unit simulation fuzz node gateway web docs cluster releases routes volumes outages load etcd versions faults)
+usual_parts=(unit simulation fuzz node gateway web docs cluster releases routes volumes hosts outages load etcd versions faults)
 all_parts=("${usual_parts[@]}" soak guest)
 
 cluster=tests/e2e/cluster
 node=(tests/integration/{network,runtime,runtime_images} tests/compatibility)
 load=("$cluster"/networks/test_{load,network_soak}.py)
 in_other_parts=(
-  "${load[@]}" "$cluster"/{routes,volumes,services/test_careful_releases.py,monitoring/test_outages.py,nodes/test_soak.py}
+  "${load[@]}" "$cluster"/{routes,volumes,hosts,services/test_careful_releases.py,monitoring/test_outages.py,nodes/test_soak.py}
 )
 # The datastore matters where managers fail, restart or are replaced. Other tests see only the store, which is the same.
 datastore_dependent=(
@@ -47,6 +47,9 @@ run_part() {
     volumes)
       fetch_image_packages debian
       root_group volumes "$cluster/volumes" --tier long --dist worksteal ;;
+    hosts)
+      group "firewall packages" tests/scripts/install-firewalls.sh --long
+      root_group hosts "$cluster/hosts" --tier long --dist worksteal ;;
     outages) root_group outages tests/e2e/cluster/monitoring/test_outages.py --tier long --dist worksteal ;;
     load) alone load "${load[@]}" --tier long ;;
     etcd) ORCH_TEST_DATASTORE=etcd root_group etcd "${datastore_dependent[@]}" --tier all ;;

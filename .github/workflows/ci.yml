@@ -79,8 +79,8 @@ jobs:
       matrix:
         # Every part of tests/long.sh except guest, which builds its kernel from Debian's sources.
         part:
-          [unit, simulation, fuzz, node, gateway, web, docs, cluster, releases, routes, volumes, outages, load, etcd,
-           versions, faults, soak]
+          [unit, simulation, fuzz, node, gateway, web, docs, cluster, releases, routes, volumes, hosts, outages, load,
+           etcd, versions, faults, soak]
     steps:
       - uses: actions/checkout@v5
         with:

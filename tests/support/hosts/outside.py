@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler
+from pathlib import Path
 from socketserver import ThreadingTCPServer
 
 from orch_playground import network
@@ -37,17 +38,28 @@ class _DualStackServer(ThreadingTCPServer):
     daemon_threads = True
 
 
-@dataclass(frozen=True)
+def url(address: str, port: int) -> str:
+    return f"http://[{address}]:{port}" if ":" in address else f"http://{address}:{port}"
+
+
+def fetch(namespace: Path, *arguments: str) -> str:
+    """Returns the page that curl gets in a network namespace, or an empty string."""
+    curl = ["curl", "--silent", "--fail", "--noproxy", "*", "--connect-timeout", "3", "--max-time", "20", *arguments]
+    return subprocess.run(
+        ["nsenter", f"--net={namespace}", *curl], capture_output=True, text=True, check=False
+    ).stdout.strip()
+
+
+@dataclass
 class OutsideHost:
     """A host that serves `GREETING` on `PORT`."""
 
     layout: NodeLayout
+    address: str
 
     def fetch(self, *arguments: str) -> str:
-        """Returns the page that curl gets, or an empty string."""
-        curl = ["curl", "--silent", "--fail", "--noproxy", "*", "--connect-timeout", "2", "--max-time", "20"]
-        command = ["nsenter", f"--net={self.layout.namespace_path}", *curl, *arguments]
-        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+        """Returns the page that curl gets on this host, or an empty string."""
+        return fetch(self.layout.namespace_path, *arguments)
 
     def can_connect(self, address: str, port: int) -> bool:
         """Returns whether a TCP connection succeeds within a second."""
@@ -65,7 +77,7 @@ def outside_host(playground: Playground) -> Iterator[OutsideHost]:
         with on_node(layout, lambda: _DualStackServer(("::", PORT), _Greeter)) as server:
             threading.Thread(target=server.serve_forever).start()
             try:
-                yield OutsideHost(layout)
+                yield OutsideHost(layout, str(layout.address))
             finally:
                 server.shutdown()
     finally:

@@ -10,6 +10,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -17,7 +18,9 @@ from pathlib import Path
 
 import pytest
 
+from orch_playground import power
 from orch_playground.layout import NodeLayout
+from orch_playground.processes import kill_until_gone, with_directory_option
 from support.cluster.playground_driver import ORCH, Playground, Result, wait_for
 from support.cluster.shared_playgrounds import running_playground
 from support.docker.clients import CACHE
@@ -42,10 +45,15 @@ class Host:
     node: NodeLayout
     #: The directory with the node's own /etc, /run and /var/lib.
     files: Path
+    #: The address at which other hosts reach this host.
+    address: str
     _daemons: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
-    def shell(self, script: str, *, ok: bool = True, stdin: str = "") -> Result:
-        """Runs shell commands as root on the host. They must succeed unless ``ok`` is False."""
+    def shell(self, script: str, *, ok: bool = True, quiet: bool = False, stdin: str = "") -> Result:
+        """Runs shell commands as root on the host. They must succeed unless ``ok`` is False.
+
+        Unless ``quiet`` is set, the commands and their output are printed, so that a failure shows the whole session.
+        """
         env = {"PATH": f"{ORCH.parent}:{os.environ['PATH']}", "ORCH_HOST": f"unix://{self.node.manager_socket}"}
         process = subprocess.run(
             ["nsenter", f"--net={self.node.namespace_path}", "sh", "-ec", script],
@@ -57,7 +65,8 @@ class Host:
             env=os.environ | env,
         )
         result = Result(process.returncode, process.stdout, process.stderr)
-        print(f"{self.node.hostname}# {script}\n{result.stdout}{result.stderr}", end="")
+        if not quiet:
+            print(f"{self.node.hostname}# {script}\n{result.stdout}{result.stderr}", end="")
         assert not ok or result.status == 0, f"{script} on {self.node.hostname}: {result}"
         assert "Traceback" not in result.stderr, result.stderr
         return result
@@ -101,6 +110,20 @@ class Host:
             (programs / name).symlink_to("busybox")
         self.shell(f"tar -cC {programs.parent} . | docker import - test:1")
 
+    def rules(self) -> list[str]:
+        """Returns the host's iptables rules and policies of both IP versions, without their counters."""
+        saved = self.shell("iptables -S; ip6tables -S", quiet=True)
+        assert not saved.stderr, "iptables must understand all the rules in its tables"
+        return saved.stdout.splitlines()
+
+    def uninstall_orch(self) -> None:
+        """Stops orch's processes, and runs the real script that uninstalls it."""
+        for daemon in power.processes_of_part(self.node, power.DAEMON):
+            daemon.send(signal.SIGPWR)
+        wait_for(lambda: not power.processes_of_part(self.node, power.DAEMON), "orchd to exit", _START_TIMEOUT_S)
+        assert not kill_until_gone(lambda: with_directory_option(self.node.run_dir), _START_TIMEOUT_S)
+        self.shell(f"{_ON_HOST.with_name('uninstall-on-host.sh')} {self.node.state_dir} {sys.prefix}")
+
     def power_off(self) -> None:
         """Kills the host's daemons."""
         for daemon in self._daemons.values():
@@ -115,7 +138,7 @@ class Host:
     def _wait_until_ready(self, name: str, check: str) -> None:
         def is_ready() -> bool:
             assert self._daemons[name].poll() is None, (self.files / f"{name}.log").read_text()
-            return self.shell(f"{check} >/dev/null 2>&1", ok=False).status == 0
+            return self.shell(check, ok=False, quiet=True).status == 0
 
         wait_for(is_ready, f"{name} on {self.node.hostname}", _START_TIMEOUT_S, pause_s=0.5)
 
@@ -156,4 +179,4 @@ def _create_host(node: NodeLayout, directory: Path, packages: Path) -> Host:
     for name in _OWN_CONFIGURATION:
         shutil.copytree(packages / "etc" / name, files / "etc" / name)
     (files / "packages").symlink_to(packages)
-    return Host(node, files)
+    return Host(node, files, str(node.address))
