@@ -40,15 +40,18 @@ class Answer(Enum):
     NONE = "none"
 
 
-def tcp_handshakes(targets: Collection[Target], timeout_s: float) -> dict[Target, Answer]:
-    """Starts a TCP handshake with all targets at once, aborts each before its last step, and returns the answers."""
+def tcp_handshakes(targets: Collection[Target], timeout_s: float, *, mark: int = 0) -> dict[Target, Answer]:
+    """Starts a TCP handshake with all targets at once, aborts each before its last step, and returns the answers.
+
+    The packets get the packet mark `mark`, which needs CAP_NET_ADMIN unless it is 0.
+    """
     answers = dict.fromkeys(targets, Answer.NONE)
     waiting: dict[int, tuple[Target, socket.socket]] = {}
     ready = select.poll()
     with ExitStack() as sockets:
         for target in targets:
             with suppress(OSError):
-                sock = sockets.enter_context(_start_handshake(target))
+                sock = sockets.enter_context(_start_handshake(target, mark))
                 waiting[sock.fileno()] = (target, sock)
                 ready.register(sock, select.POLLOUT)
         deadline = time.monotonic() + timeout_s
@@ -62,7 +65,7 @@ def tcp_handshakes(targets: Collection[Target], timeout_s: float) -> dict[Target
     return answers
 
 
-def _start_handshake(target: Target) -> socket.socket:
+def _start_handshake(target: Target, mark: int) -> socket.socket:
     """Sends a SYN to the target, and returns the socket. Raises OSError if the packet cannot be sent."""
     address, _ = target
     with ExitStack() as undo:
@@ -71,6 +74,8 @@ def _start_handshake(target: Target) -> socket.socket:
         # The kernel now delays the ACK that would complete the handshake by 200 ms, and the reset arrives first.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        if mark:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
         with suppress(BlockingIOError):
             sock.connect(target)
         undo.pop_all()

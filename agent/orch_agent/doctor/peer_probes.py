@@ -15,6 +15,7 @@ from orch_agent.doctor.responder import PORT
 from orch_agent.doctor.temporary_network import TemporaryNetwork
 from orch_agent.network import probe_packets
 from orch_agent.network.probe_packets import SMALL_BYTES, Packet
+from orch_network import limits
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExaminedNode, PeerProbe
 from orch_rpc.addresses import parse_address
@@ -74,7 +75,8 @@ async def probe_encryption(network: TemporaryNetwork, peers: Sequence[Peer]) -> 
 async def probe_ports(peers: Sequence[Peer]) -> dict[Target, Answer]:
     """Probes the ports that the peers serve to clients and nodes, records those that fail, and returns all answers."""
     targets = {target for peer in peers for target in (*_client_ports(peer), *_manager_ports(peer), _join_port(peer))}
-    answers = await asyncio.to_thread(tcp_handshakes, targets, _TIMEOUT_S)
+    # Without the mark, a host that denies outgoing connections by default would blame its peers.
+    answers = await asyncio.to_thread(tcp_handshakes, targets, _TIMEOUT_S, mark=limits.FIREWALL_MARK)
     failed = {target for target, answer in answers.items() if answer != Answer.ACCEPTED}
     for peer in peers:
         peer.result.blocked_ports.extend(port for host, port in _client_ports(peer) if (host, port) in failed)

@@ -81,6 +81,9 @@ def _output(family: Family) -> list[Rule]:
     ip = ip_keyword(family)
     to_nodes = f"{ip} daddr @nodes"
     return [
+        Rule(
+            "orchd marks its own probes of other nodes' ports", f"{to_nodes} meta mark {limits.FIREWALL_MARK:#x} accept"
+        ),
         _CLEAR_MARK,
         Rule("from the host to its routers", f"{TO_ROUTERS} {_MARK}"),
         # In this hook, the output link is still the one from before DNAT, which is the loopback link.

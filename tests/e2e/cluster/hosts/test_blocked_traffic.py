@@ -114,3 +114,14 @@ def test_policy_routing_does_not_divert_the_probes(pair: Playground) -> None:
         assert findings(pair) == {}
     finally:
         pair.run_on(1, "ip", "rule", "del", "priority", "7")
+
+
+def test_a_host_that_denies_outgoing_connections_does_not_blame_its_peers(pair: Playground) -> None:
+    """The probes of other nodes' ports pass the host's own firewall, as after `ufw default deny outgoing`."""
+    chain = f"type {OUTPUT}; policy drop; ct state established accept; oif lo accept"
+    pair.run_on(2, "nft", f"table ip filter {{ chain OUTPUT {{ {chain}; }}; }}")
+    try:
+        wait_for(lambda: "mark" in pair.run_on(2, "nft", "list table ip filter").stdout, "orch's rule")
+        assert findings(pair) == {}
+    finally:
+        pair.run_on(2, "nft", "delete table ip filter")

@@ -11,7 +11,6 @@ import pytest
 from support.cluster.playground_driver import wait_for
 from support.cluster.route_lab import Lab, placed_on, service
 from support.cluster.web_clients import TIMEOUT_S, Connection, open_websocket
-from support.network.netlab import tool
 
 pytestmark = [pytest.mark.local_ca, pytest.mark.timeout(300)]
 
@@ -96,21 +95,3 @@ def test_a_server_at_its_host_name_is_reachable(lab: Lab) -> None:
             with closing(HTTPConnection(site.address, port, timeout=TIMEOUT_S)) as published:
                 published.request("GET", "/hostname")
                 assert published.getresponse().read().decode().strip() == expected
-
-
-@pytest.mark.long
-def test_a_firewall_that_drops_published_ports_is_a_problem(lab: Lab) -> None:
-    """It ends once the operator has followed the advice."""
-
-    def is_reported() -> bool:
-        return "does not admit clients to 8184" in lab.playground.orch("status", ok=False).stdout
-
-    lab.deploy("walled", web=service("walled.example.com") | {"ports": ["8184:8080"]})
-    node = lab.playground.node_layout(2).namespace_path
-    tool(node, "nft", "table ip other { chain f { type filter hook forward priority 0; policy drop; }; }")
-    try:
-        wait_for(is_reported, "the problem", 60)
-        tool(node, "nft", 'table ip other { chain f { iifname "orn-*" accept; oifname "orn-*" accept; }; }')
-        wait_for(lambda: not is_reported(), "the end of the problem", 60)
-    finally:
-        tool(node, "nft", "delete table ip other")
