@@ -59,7 +59,7 @@ def resolver_findings(answering: Mapping[str, bool]) -> list[calls.NodeFinding]:
             calls.NodeFinding(
                 subject="resolver",
                 what="tasks cannot resolve names outside the cluster",
-                why=f"{_RESOLV_CONF} lists no IPv4 name server",
+                why=f"{_RESOLV_CONF} lists no name server",
                 advice="add a line such as: nameserver 192.0.2.53",
                 note=True,
             )

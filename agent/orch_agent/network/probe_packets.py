@@ -243,11 +243,14 @@ def resolve(server: str, name: str) -> tuple[int, int] | None:
     number = int.from_bytes(os.urandom(2), "big")
     question = dns.encode_name(name) + struct.pack(">HH", dns.TYPE_A, dns.CLASS_IN)
     query = struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + question  # recursion desired, one question
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+    family = socket.AF_INET6 if ":" in server else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        # This also reads the zone of a link-local address, as in fe80::1%eth0.
+        *_, address = socket.getaddrinfo(server, 53, family, flags=socket.AI_NUMERICHOST)[0]
         sock.settimeout(0.6)
         for _ in range(2):
             with contextlib.suppress(OSError):
-                sock.connect((server, 53))
+                sock.connect(address)
                 sock.send(query)
                 response = sock.recv(65_535)
                 if dns.answers_query(response, number, question):

@@ -127,3 +127,8 @@ def test_published_ports_and_routes_answer(hosts: Playground, node: int) -> None
 
     wait_for(lambda: answers(f"http://{address}:8080/"), "an answer on the published port")
     wait_for(lambda: answers("--connect-to", f"::{address}:", "https://shop.test/"), "an answer on the route")
+
+
+def test_the_doctor_finds_no_problem(hosts: Playground) -> None:
+    """It reaches the name server and the other node over IPv6."""
+    hosts.orch("doctor", "network")
