@@ -63,7 +63,8 @@ async def join(
     local_node = replace(local_node, mtu=overlay_mtu(local_node.data_path_address))
     addresses = []
     mtus = {}
-    for overlay in (plan.PLAIN, plan.ENCRYPTED) if with_encryption else (plan.PLAIN,):
+    overlays = [plan.PLAIN, plan.ENCRYPTED] if with_encryption else [plan.PLAIN]
+    for overlay in overlays:
         has_ipv6 = with_ipv6 and overlay is plan.PLAIN
         network = desired_network(overlay.network(call.data_path_port, with_ipv6=has_ipv6), local_node)
         assert network is not None

@@ -311,7 +311,7 @@ def _with_host_firewalls(examination: Examination, found: Diagnosis) -> Diagnosi
     return replace(
         found,
         cause=f"{found.cause}; it may be the firewall's {', or '.join(named)}",
-        advice=f"let orch admit the other nodes on {_join_names(sorted(chains))}, or else {found.advice}",
+        advice=f"let orch open the firewall of {_join_names(sorted(chains))}; if it already has, {found.advice}",
         command="orch node firewall --apply",
     )
 
