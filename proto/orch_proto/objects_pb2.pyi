@@ -817,9 +817,7 @@ class NodeDescription(_message.Message):
     btrfs_problem: _builtins.str
     """Why the node cannot put volumes on btrfs, and what to do about it. Empty if it can."""
     firewall_problem: _builtins.str
-    """Why the node's firewall blocks all clients from its published ports. Empty if the firewall may admit some clients,
-    or the node has no published ports.
-    """
+    """Unused, but nodes of version 0.2.0 report it, and managers of that version store it."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property

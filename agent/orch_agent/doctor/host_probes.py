@@ -25,6 +25,7 @@ from orch_agent.firewall.ports import ROUTE_PORTS, IncomingPort
 from orch_agent.network import probe_packets
 from orch_kernel import KernelError
 from orch_kernel.process import create_files_as
+from orch_model.status.blocked_traffic import EGRESS, PORTS, PROXY
 from orch_network.addresses import IPV4, IPV6, Family, format_address
 from orch_network.datapath.rules.ruleset import cidr
 from orch_network.datapath.uplink import UPLINK_POOLS, Uplink
@@ -142,10 +143,10 @@ async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -
         advice = f"on that host, run `{' && '.join(commands)}`, or let orch open all its ports"
     else:
         advice = "allow these ports on that host"
-    advice += f"; if only some clients may connect, admit the probes from {probe_host.ADDRESSES[IPV4]} too"
+    advice += f"; if only some clients may connect, admit the probes from {probe_host.ADDRESSES[family]} too"
     return [
         NodeFinding(
-            subject="ports",
+            subject=PORTS,
             what=f"does not admit clients to {listed}",
             why=await _firewall_cause(family, *hooks),
             advice=advice,
@@ -182,7 +183,7 @@ async def probe_router(router: Path, haproxy_user_id: int) -> list[NodeFinding]:
         return []
     return [
         NodeFinding(
-            subject="proxy",
+            subject=PROXY,
             what="cannot serve routes, because its proxy's connections to tasks fail",
             why=await _firewall_cause(IPV4, Hook.OUTPUT, Hook.INPUT),
             advice=f"allow that host to connect to {cidr(UPLINK_POOLS[IPV4])}, the addresses of its own networks",
@@ -243,7 +244,7 @@ async def egress_findings(failed: Sequence[str], *, reaches_other_nodes: bool | 
     family = IPV6 if failed and failed[0].startswith(IPV6.name) else IPV4
     return [
         NodeFinding(
-            subject="egress",
+            subject=EGRESS,
             what=what,
             why=await _firewall_cause(family, Hook.FORWARD),
             advice=f"let that host forward packets from {cidr(UPLINK_POOLS[family])}, and their replies",

@@ -151,7 +151,7 @@ class OpeningsMonitor:
         addresses = assigned.node_addresses
         if not addresses:
             managers = (parse_address(manager).host for manager in membership.managers)
-            addresses = self._openings.record.addresses.union(filter(_is_remote, (*assigned.peers, *managers)))
+            addresses = self._openings.record.addresses.union(filter(is_remote_address, (*assigned.peers, *managers)))
         return addresses - {membership.data_path_address}
 
     def _facts(self) -> FirewallFacts:
@@ -186,9 +186,12 @@ def _published_keys(services: Iterable[ServiceEndpoints]) -> frozenset[str]:
     )
 
 
-def _is_remote(host: str) -> bool:
-    """Returns whether a host is an IP address other than a loopback address."""
+def is_remote_address(host: str) -> bool:
+    """Returns whether a host is an IP address that is not a loopback address and has no IPv6 zone.
+
+    Other nodes supply these addresses, and they end up in shell commands. A zone can contain any text.
+    """
     try:
-        return not ip_address(host).is_loopback
+        return "%" not in host and not ip_address(host).is_loopback
     except ValueError:
         return False

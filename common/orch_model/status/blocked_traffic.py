@@ -17,6 +17,8 @@ from orch_support.text import natural_key
 
 #: The subjects of problems with the paths between nodes.
 BETWEEN_NODES: Final = frozenset({"path", "overlay", "encryption", "size", "offload"})
+#: The subject of the problem that a node's host keeps clients from its routes or published ports.
+PORTS: Final = "ports"
 #: The subject of the problem that a node's proxy cannot reach the tasks.
 PROXY: Final = "proxy"
 #: The subject of the problem that a node's tasks cannot connect out.
@@ -54,7 +56,7 @@ def stored_problems(nodes: Collection[Node]) -> list[NetworkProblem]:
 def hide_port_owners(node: Node) -> None:
     """Redacts, in place, a node's problems with closed ports for a team, because they name other teams' services."""
     for problem in node.network_problems:
-        if problem.subject == "ports":
+        if problem.subject == PORTS:
             problem.summary = "does not admit clients to some routes or published ports"
             problem.advice = _ASK_ADMIN
             problem.command = ""

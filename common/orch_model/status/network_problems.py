@@ -14,6 +14,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from orch_model.network.addressing import data_path_ports
+from orch_model.status.blocked_traffic import BETWEEN_NODES, EGRESS, PORTS, PROXY
 from orch_model.status.diagnosis import Diagnosis, diagnosis
 from orch_model.status.examination import Examination
 from orch_proto.node_pb2 import ExaminedNode, PeerProbe
@@ -24,9 +25,7 @@ _MAX_LISTED_PATHS: Final = 4
 #: The path MTU that nodes report when only the smallest ping gets a reply.
 _SMALL_PING_BYTES: Final = 96
 #: The subjects of the findings which show that traffic does not flow.
-_BLOCKED_SUBJECTS: Final = frozenset(
-    ("path", "overlay", "encryption", "size", "offload", "ports", "unreachable-ports", "proxy", "egress")
-)
+_BLOCKED_SUBJECTS: Final = BETWEEN_NODES | {PORTS, PROXY, EGRESS, "unreachable-ports"}
 #: The host names at the two ends of a network path.
 NodePair = frozenset[str]
 #: Builds the finding for all paths that fail in one particular way, given the nodes to blame.
@@ -56,7 +55,12 @@ def blocked_traffic(examination: Examination) -> list[Diagnosis]:
     """
     found = [*_broken_paths(examination), *_unreachable_client_ports(examination)]
     # Findings are not merged across nodes, so that repairing one node does not turn the rest into a new problem.
-    found += [each.about((examination.name(node_id),)) for node_id, each in _complaints(examination)]
+    for node_id, complaint in _complaints(examination):
+        name = examination.name(node_id)
+        own = complaint.about((name,))
+        if own.subject in BETWEEN_NODES:  # The status lists it under the cluster, so its summary must name the node.
+            own = replace(own, summary=f"{own.summary} on {name}")
+        found.append(own)
     blocked = {each.key: each for each in found if each.subject in _BLOCKED_SUBJECTS and not each.is_note}
     return list(blocked.values())
 

@@ -191,7 +191,7 @@ class CAService(WebUiSessionService, CAServicer):
                 ca.ManagerAddresses(advertise_address=address, data_path_address=data_paths[address])
                 for address in manager_addresses(nodes)
             ],
-            caller_address=current_call().caller.address.rpartition(":")[0].strip("[]"),
+            caller_address=_ip_address_of(current_call().caller),
         )
 
     async def IssueNodeCertificate(
@@ -424,8 +424,12 @@ def _is_latest_certificate(node: Node, certificate_pem: bytes) -> bool:
     return bool(latest_pem) and digest(latest_pem) == digest(certificate_pem)
 
 
+def _ip_address_of(caller: Caller) -> str:
+    """Returns the IP address from which a call has arrived, or "" if that is a loopback address or a Unix socket."""
+    return canonical_address(caller.address.rpartition(":")[0].strip("[]"))
+
+
 def _record_addresses(node: Node, caller: Caller, request: ca.IssueNodeCertificateRequest) -> None:
     """Stores the addresses of a joining host, so that the managers' firewalls admit its first connection."""
-    host = caller.address.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
-    node.status.address = canonical_address(host) or node.status.address
+    node.status.address = _ip_address_of(caller) or node.status.address
     node.description.source_addresses[:] = request.source_addresses

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_agent.firewall.monitor import is_remote_address
 from orch_agent.firewall.needs import FirewallFacts, is_obsolete, node_needs, port_rules
 from orch_agent.firewall.ports import IncomingPort
 from orch_agent.firewall.record import FirewallRecord, RecordedRule, RecordFile
@@ -68,6 +69,12 @@ def test_a_name_cannot_become_a_command() -> None:
         assert shlex.split(rule.add)
 
 
+def test_the_address_of_another_node_cannot_become_a_command() -> None:
+    """Python accepts any text as the zone of an IPv6 address, and a leader of version 0.2.0 passes it on."""
+    assert is_remote_address("2001:db8::3")
+    assert not is_remote_address("2001:db8::3%$(reboot)")
+
+
 def test_the_join_port_is_open_only_on_a_manager() -> None:
     worker = replace(MANAGER, is_manager=False)
     assert commands(UFW, JOIN)
@@ -75,7 +82,7 @@ def test_the_join_port_is_open_only_on_a_manager() -> None:
     assert is_obsolete(JOIN, "", worker)
 
 
-def test_nothing_is_obsolete_before_the_leader_has_spoken() -> None:
+def test_nothing_is_obsolete_before_the_first_assignments() -> None:
     """After a reboot, the node does not know its ports and the other nodes yet."""
     recorded = [("shop:8080/tcp", ""), (NODES, "10.0.0.2"), (ROUTES, ""), (TASKS, "")]
     starting = FirewallFacts(is_manager=True)

@@ -178,6 +178,13 @@ def test_status_gets_only_blocked_traffic_and_one_problem_for_each_node() -> Non
     assert [(each.key, each.command) for each in found] == [("node/a/ports", "open it"), ("node/b/ports", "open it")]
 
 
+def test_a_node_that_cannot_create_an_overlay_is_named_in_the_summary() -> None:
+    """Status lists the problems of the overlay under the cluster, so only the summary can name the node."""
+    examination = healthy()
+    examination.opened["a"].findings.add(subject="overlay", what="cannot create an overlay network")
+    assert [each.summary for each in blocked_traffic(examination)] == ["cannot create an overlay network on a"]
+
+
 def test_a_node_that_leaves_a_check_early_blocks_nothing() -> None:
     """A node that restarts during a check does not answer the others, which says nothing about the network."""
     examination = healthy()
