@@ -38,7 +38,7 @@ fi
 machine="$(getconf LONG_BIT)-bit system on $(uname -m)"
 [[ $machine =~ ^64.*\ (x86_64|aarch64|riscv64)$ ]] ||
   fail "a node needs a 64-bit system on x86_64, aarch64 or riscv64, but this is a $machine"
-# An unfit host is refused, unless it has orch already or only gets a stage. Without Python, the check has to wait.
+# An unfit host is refused, but an upgrade or a staged installation only warns. A host without Python is checked below.
 check_host() {
   local options=()
   if [ -n "$stage" ] || [ -e /opt/orch/venv/bin/orchd ]; then options=(--upgrade); fi

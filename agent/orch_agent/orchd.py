@@ -503,7 +503,7 @@ class Orchd:
             )
 
     def _check_host(self, what: str) -> list[str]:
-        """Refuses a host that is unfit to become a node, and returns notes for the user about any other host.
+        """Refuses a host that does not meet orch's requirements, and otherwise returns notes about it for the user.
 
         A rootless node is never refused, because its user cannot change the host.
         """

@@ -179,7 +179,7 @@ class Daemon:
 
         Args:
             open_keys: the openings to open first, by the `key` that an earlier call has returned.
-            remove: instead, close all that orch has opened.
+            remove: instead, close all ports that orch has opened.
 
         Raises:
             FailedPrecondition: a program of the firewall has failed. The error lists the commands to run by hand.

@@ -1,6 +1,6 @@
 """Checks whether a host is fit to be a node, for the installer, ``orch node add``, ``init``, ``join`` and status.
 
-A problem refuses a new node, and is only reported for an existing one, which must stay able to upgrade and restart.
+A new node is refused if its host has a problem. An existing node only reports it, so it can still upgrade and restart.
 
 ``deploy/install.sh`` runs this file with the host's own ``python3`` before it installs anything. The file may therefore
 import only the standard library, and must work on Python 3.8, so that an old host learns why it is refused.
@@ -21,9 +21,9 @@ _OS_RELEASE: Final = "/etc/os-release"
 _CGROUP_V2_CONTROLLERS: Final = "/sys/fs/cgroup/cgroup.controllers"
 _OWN_CGROUPS: Final = "/proc/self/cgroup"
 _SELINUX_ENFORCE: Final = "/sys/fs/selinux/enforce"
-#: The files by which a host is judged.
+#: The files that the check reads.
 HOST_FILES: Final = (_KERNEL_RELEASE, _OS_RELEASE, _CGROUP_V2_CONTROLLERS, _OWN_CGROUPS, _SELINUX_ENFORCE)
-#: The runtime stops containers through cgroup.kill, which this version has added.
+#: The runtime stops containers through cgroup.kill, which was added in this version.
 _OLDEST_KERNEL: Final = "5.14"
 _OLDEST_RELEASES: Final = {"debian": "12", "ubuntu": "24.04"}
 #: The subject of the finding that the host does not have its data-path address.

@@ -71,7 +71,7 @@ GUARANTEES = {
         "Behind a balancer or a tunnel, tasks see the client's address, and nobody else can forge it."
     ),
     "orch works beside Docker and behind a firewall": (
-        "orch works beside Docker and behind the host's firewall, or names the rule and the command that opens it."
+        "orch works beside Docker and behind a firewall. If a port is closed, it shows the command that opens it."
     ),
     "a backup restores a cluster": "A backup restores a lost cluster.",
 }

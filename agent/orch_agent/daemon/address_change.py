@@ -52,7 +52,7 @@ def choose_address(current: str, origin: JoinAddress, interfaces: Interfaces) ->
 
 
 def readdressed(membership: NodeMembership, advertise: str, listen: str, data_path: str) -> NodeMembership:
-    """Returns a copy of a membership with other addresses, also where it lists this node among the managers."""
+    """Returns a copy of a membership with new addresses, including this node's entry in the list of managers."""
     old = membership.advertise_address
     return msgspec.structs.replace(
         membership,

@@ -101,7 +101,10 @@ def preferred_address() -> tuple[str, str]:
     default = default_route_address()
     candidates = cluster_addresses(host_addresses(), default)
     if not candidates:
-        return default, f"This node uses the address {default}, because orch has found no better one. {_CHANGE}"
+        return (
+            default,
+            f"This node uses the address {default}, because orch found no suitable network interface. {_CHANGE}",
+        )
     best, *others = candidates
     if best.is_private:
         text = f"This node uses the private address {best}, so further nodes must be on that network."

@@ -255,11 +255,8 @@ class ClusterNode:
         """Removes what orch has opened in the host's firewall, because the consent was given for this cluster."""
         openings = HostOpenings(self._options.state_dir, is_automatic=self._options.firewall)
         if not self._options.firewall:
-            return (
-                ["to close the ports that orch has opened, run: orch node firewall --remove"]
-                if openings.record.rules
-                else []
-            )
+            advice = "to close the ports that orch has opened, run: orch node firewall --remove"
+            return [advice] if openings.record.rules else []
         try:
             closed = await asyncio.to_thread(openings.close)
         except (FailedPrecondition, OSError) as error:

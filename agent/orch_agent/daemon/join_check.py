@@ -37,7 +37,7 @@ class _Obstacle(NamedTuple):
 
 
 class JoinCheck:
-    """What a joining host has learnt about the cluster, with which it checks its path to the managers."""
+    """Checks the path from a joining host to the data-path addresses of the cluster's managers."""
 
     def __init__(self, token: str, root: bytes, managers: Sequence[ManagerAddresses]) -> None:
         self._token = token
@@ -66,7 +66,9 @@ class JoinCheck:
         return [each.advertise_address for each in self._managers]
 
     async def data_path_address(self, own: str, *, may_choose: bool) -> str:
-        """Returns the data-path address from which this host reaches a manager's. One is enough, as others may be down.
+        """Returns the data-path address that this host should use, after checking that it reaches a manager from there.
+
+        One manager is enough, because the others may be down.
 
         Args:
             own: the address to check.
@@ -101,7 +103,7 @@ class JoinCheck:
         if is_private_address(target.host):
             advice += f"; {OUTSIDE_PRIVATE_NETWORK_ADVICE}"
         if (":" in source) != (":" in target.host):
-            advice = "give this host an address of that version, or move the cluster with `orch node set-address`"
+            advice = "give this host an address like the manager's, or move the cluster with `orch node set-address`"
             return _Obstacle("all nodes must use the same IP version", advice)
         try:
             await asyncio.to_thread(_connect, target.for_joining, source)
@@ -116,7 +118,7 @@ class JoinCheck:
                 return None
             return _Obstacle(error.strerror or "no response", advice)
         except Unavailable:
-            return _Obstacle("what answers there is not a manager of this cluster", advice)
+            return _Obstacle("the server at that address is not a manager of this cluster", advice)
         if seen not in ("", source):
             advice = f"connect the hosts with a tunnel, and join through it: see {TUNNEL_GUIDE}"
             return _Obstacle(f"NAT changes the source to {seen}, which breaks overlay networks", advice)

@@ -1,4 +1,4 @@
-"""Tests whether ports can be reached, without the programs behind them noticing.
+"""Tests whether ports can be reached, without the applications behind them noticing.
 
 A complete connection would appear in an application's log, and MySQL even blocks a host after too many connections that
 do not log in. Like those of `probe_packets`, the functions block, and are meant to run in threads.

@@ -43,10 +43,10 @@ _APPLY: Final = "orch node firewall --apply"
 
 @dataclass(frozen=True, slots=True)
 class PortResults:
-    """Which of a node's ports have answered the probe host. A port is in no list if the result says nothing."""
+    """Which of a node's ports have answered the probe host. A port is in neither list if its probe was inconclusive."""
 
     open: list[IncomingPort] = field(default_factory=list)
-    #: The ports that the host keeps clients from.
+    #: The ports that the host blocks.
     closed: list[IncomingPort] = field(default_factory=list)
 
 
@@ -62,10 +62,8 @@ def chains_that_drop(family: Family, *hooks: Hook) -> list[str]:
 async def _firewall_cause(family: Family, *hooks: Hook) -> str:
     chains = await asyncio.to_thread(chains_that_drop, family, *hooks)
     if chains:
-        return f"the host's firewall blocks them, probably in {' or '.join(chains)}"
-    return (
-        "the host drops or diverts them, although no firewall chain seems to: see its NAT rules, routes and tc filters"
-    )
+        return f"the host's firewall blocks the packets, probably in {' or '.join(chains)}"
+    return "the host loses the packets, but not in a firewall chain: check its NAT rules, routes and tc filters"
 
 
 # ---- from clients to the node's ports --------------------------------------------------------------------------------
@@ -109,13 +107,13 @@ async def _probe_tcp_ports(
 ) -> PortResults:
     """Probes TCP ports from the probe host, and decides for each port that fails whether the host is to blame.
 
-    A published port may simply have no program behind it. So the node probes it too, with packets that do not pass
+    A published port may simply have no application behind it. So the node probes it too, with packets that do not pass
     the chains for clients, and the answers are compared.
     """
     from_outside = await run_inside(outside, partial(tcp_handshakes, set(targets.values()), _TIMEOUT_S))
     failed = [target for target, answer in from_outside.items() if answer != Answer.ACCEPTED]
     from_node = await asyncio.to_thread(tcp_handshakes, failed, _TIMEOUT_S)
-    # The program may have begun to listen between the two probes, which is likely during a deploy.
+    # The application may have begun to listen between the two probes, which is likely during a deploy.
     refused = [target for target in failed if from_outside[target] == Answer.REFUSED]
     if refused:
         from_outside |= await run_inside(outside, partial(tcp_handshakes, refused, _TIMEOUT_S))
@@ -133,14 +131,14 @@ async def _probe_tcp_ports(
 
 
 async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -> list[NodeFinding]:
-    """Returns the finding that clients cannot reach these ports, with the commands that open them, if there are any."""
+    """Returns the finding that clients cannot reach the closed ports, with the commands that open them."""
     if not closed:
         return []
     hooks = sorted({Hook.FORWARD if port.is_forwarded else Hook.INPUT for port in closed})
     listed = ", ".join(f"{port.port}/{port.protocol} ({port.purpose})" for port in closed)
     commands = await asyncio.to_thread(opening_commands, closed)
     if commands:
-        advice = f"on that host, run `{' && '.join(commands)}`, or let orch open all its ports"
+        advice = f"on that host, run `{' && '.join(commands)}`, or let orch open all the ports that it needs"
     else:
         advice = "allow these ports on that host"
     advice += f"; if only some clients may connect, admit the probes from {probe_host.ADDRESSES[family]} too"
@@ -173,7 +171,7 @@ async def probe_router(router: Path, haproxy_user_id: int) -> list[NodeFinding]:
         return socket.create_server((format_address(uplink.route_address(IPV4)), PORT))
 
     def connect(target: Target) -> Answer:
-        create_files_as(haproxy_user_id)  # The firewall takes the owner of a socket for its user.
+        create_files_as(haproxy_user_id)  # Firewall rules for a user match the owner of the socket.
         return tcp_handshakes([target], _TIMEOUT_S)[target]
 
     with await run_inside(router, listen) as server:

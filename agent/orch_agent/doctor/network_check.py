@@ -64,7 +64,7 @@ class _ActiveCheck:
     network: TemporaryNetwork
     is_encrypted: bool
     timer: asyncio.TimerHandle
-    #: The kinds of packet that have not got from the placeholder task to the probe host.
+    #: The kinds of packet, such as "IPv4 UDP", that the placeholder task could not send to the probe host.
     failed_egress: list[str] = field(default_factory=list)
 
 

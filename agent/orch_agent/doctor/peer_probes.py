@@ -96,14 +96,14 @@ def _manager_ports(peer: Peer) -> list[Target]:
 
 
 def _join_port(peer: Peer) -> Target:
-    """Returns a port that any node answers on, if only with a refusal, unless it has a firewall."""
+    """Returns the default join port, on which any node without a firewall answers, if only with a refusal."""
     return peer.node.data_path_address, defaults.MANAGER_PORT + defaults.JOIN_PORT_OFFSET
 
 
 async def task_reaches_hosts(
     network: TemporaryNetwork, peers: Sequence[Peer], from_host: Mapping[Target, Answer]
 ) -> bool | None:
-    """Returns whether the placeholder task reaches any of the peers' hosts in a way in which this node's host does.
+    """Returns whether the placeholder task reaches at least one of the peers' hosts that this node's host reaches.
 
     It repeats one of the host's TCP handshakes for each peer, or else its pings. The result is None if the host itself
     gets no answer from any peer over IPv4. `from_host` is the result of `probe_ports`.

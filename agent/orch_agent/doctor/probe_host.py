@@ -1,4 +1,4 @@
-"""Creates the probe host: a temporary network namespace that the node's firewall takes for another machine.
+"""Creates the probe host: a temporary network namespace that the node's firewall treats as another machine.
 
 A node cannot test its firewall by connecting to itself, because firewalls accept everything on the loopback interface.
 The probe host is connected through a veth pair instead, so its packets pass the same chains as those of a client. It
@@ -33,7 +33,7 @@ _FAR_LINK: Final = "eth0"
 
 
 class ProbeHost:
-    """Creates the probe host for one user at a time."""
+    """Creates the probe host for one caller at a time."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()

@@ -37,7 +37,7 @@ _PAUSE_S: Final = 0.1
 
 
 class OpeningsMonitor:
-    """Tells the network process which nodes to admit, and has `HostOpenings` follow the node and its firewall.
+    """Tells the network process which nodes to admit, and keeps the rules of `HostOpenings` up to date.
 
     Args:
         openings: changes the host's firewall.

@@ -140,9 +140,9 @@ class HostOpenings:
             return HostFirewallResponse(ran=changes.ran)
 
     def maintain(self, facts: FirewallFacts) -> None:
-        """Removes the rules that are obsolete, and adds those that are agreed and new or lost.
+        """Removes the rules that are obsolete, and adds the agreed rules that are new or have been lost.
 
-        A rule of a firewall that saves its rules is added only once, because only the administrator can remove it.
+        If the firewall saves its rules, each is added only once, because a missing rule was then deleted on purpose.
 
         Raises:
             FirewallCommandFailed: a command has failed.
@@ -216,8 +216,8 @@ class HostOpenings:
         if not self._is_automatic:
             yield "orchd runs with --firewall=off, so repeat this command whenever a node joins or a port is published."
         if any(not rule.is_saved for need in needs if need.key != TASKS for rule in need.rules):
-            restores = "orch restores those of --apply" if self._is_automatic else "save them yourself"
-            yield f"This firewall loses added rules at a reload or a reboot; {restores}."
+            remedy = "orch restores the rules that --apply adds" if self._is_automatic else "Save them yourself"
+            yield f"This firewall loses added rules at a reload or a reboot. {remedy}."
         if any(isinstance(firewall, Firewalld) for firewall in firewalls):
             yield (
                 "firewalld lets all clients reach published ports, as it does with Docker's, unless StrictForwardPorts "

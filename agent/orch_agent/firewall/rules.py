@@ -29,7 +29,7 @@ class Traffic:
     """Packets that a firewall must accept, independently of its language. An empty field matches all packets."""
 
     hook: Hook
-    #: Becomes the rule's comment, so it must tell the rule from orch's other rules in the same chain.
+    #: Becomes the rule's comment, so it must be unique among orch's rules in the same chain.
     purpose: str
     #: "tcp", "udp" or "sctp" with `ports`, or "icmp" for the ICMP of the addresses' family.
     protocol: str = ""
@@ -130,7 +130,7 @@ class Ufw(Firewall):
 class Firewalld(Firewall):
     """firewalld, which accepts ICMP and forwarded ports by itself, and does not filter outgoing traffic."""
 
-    #: The zone of each of the node's interfaces that is not in the default zone, by "clients" and "nodes".
+    #: The zones of the interfaces on which "clients" and "nodes" arrive. A missing entry means the default zone.
     zones: Mapping[str, str] = field(default_factory=dict)
 
     def rules(self, traffic: Traffic) -> Iterator[Rule]:

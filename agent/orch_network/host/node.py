@@ -268,7 +268,7 @@ class HostNetwork:
         The comparison is skipped if nothing else has changed the ruleset since the last repair.
         """
         self._is_loading = False
-        # Legacy iptables decides too whether published ports are open, but the kernel does not count its changes.
+        # Legacy iptables also affects whether published ports are open, but its changes do not raise the generation.
         legacy_filters = [has_legacy_filter(family) for family in self._tables]
         if legacy_filters == self._legacy_filters and self._nftables.is_in_sync():
             return []

@@ -61,7 +61,7 @@ class HostFacts:
     has_systemd: bool = True
     #: The kernel features that orch needs and the host lacks, such as ``vxlan``.
     kernel_lacks: tuple[str, ...] = ()
-    #: What the check that all nodes share has found.
+    #: The findings of `check_system`, such as a kernel that is too old.
     findings: tuple[Finding, ...] = ()
     #: The free space in /opt, or None if it is not known.
     free_bytes: int | None = None

@@ -1,4 +1,4 @@
-"""Decides whether a new network is encrypted and has IPv6, if its spec says neither yes nor no. See decision 112.
+"""Decides whether a new network is encrypted and has IPv6, if its spec leaves that unset. See decision 112.
 
 The decision is written into the network's spec when the network is created, and is never revised.
 """

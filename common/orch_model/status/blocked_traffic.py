@@ -65,8 +65,8 @@ def hide_port_owners(node: Node) -> None:
 def traffic_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     """Yields the stored network problems for `orch status`.
 
-    A problem is critical if it cuts services off from the proxy or from each other. A closed port or a closed way out
-    is a warning, because the administrator may want it so.
+    A problem is critical if it cuts services off from the proxy or from each other. A closed port or blocked outgoing
+    traffic is a warning, because the administrator may intend it.
     """
     for each in stored_problems(snapshot.nodes.values()):
         services = affected_services(snapshot, each)

@@ -17,15 +17,15 @@ def host_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
     for node_id, finding in _findings(snapshot):
         if not _is_note(snapshot, finding):
             name = snapshot.node_name(node_id)
-            is_address = finding.subject == ADDRESS_SUBJECT
+            summary = "does not meet orch's requirements"
+            if finding.subject == ADDRESS_SUBJECT:
+                summary = "cannot exchange overlay traffic with other nodes"
             yield ClusterProblem(
                 f"node/{node_id}/host/{finding.subject}",
                 Severity.WARNING,
                 "node",
                 name,
-                "cannot exchange overlay traffic with other nodes"
-                if is_address
-                else "does not meet orch's requirements",
+                summary,
                 finding.why,
                 sentence(finding.advice),
                 f"orch node inspect {quote(name)}",

@@ -42,7 +42,7 @@ def _unencrypted(snapshot: Snapshot, network: Network, nodes: str) -> ClusterPro
     if network.stack_id:
         advice += ' To accept unencrypted traffic instead, deploy with `encrypted: "false"` in its `driver_opts`.'
     if snapshot.info.nodes_needing_wireguard:
-        advice = f"First get WireGuard on {_names(snapshot, snapshot.info.nodes_needing_wireguard)}. {advice}"
+        advice = f"First install WireGuard on {_names(snapshot, snapshot.info.nodes_needing_wireguard)}. {advice}"
     cause = f"it carries traffic to or from the public address of {nodes}"
     return _problem(network, "encryption", "crosses a public network unencrypted", cause, advice)
 
@@ -59,8 +59,8 @@ def _replacement_advice(network: Network) -> str:
     """Returns how to replace a network, whose encryption and IP versions cannot change."""
     if network.spec.ingress:
         return (
-            "The services without a network use it. Give each of them its own: `orch network create NAME`, then "
-            "`orch service update --network-add NAME SERVICE`."
+            "Services that name no network use this one. Give each of them a network of its own: "
+            "`orch network create NAME`, then `orch service update --network-add NAME SERVICE`."
         )
     if stack := _stack_name(network):
         return f"Run `orch stack rm {stack}`, which keeps the volumes, and deploy the stack again."

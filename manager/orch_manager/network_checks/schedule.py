@@ -1,7 +1,7 @@
 """Decides when the network of each node is checked, and together with which other nodes.
 
-A node is due some minutes after its last check, or soon after a change. It then takes along the nodes that would be due
-next. The intervals have jitter, which changes the groups from one check to the next, and spreads the checks over time.
+A node is due some minutes after its last check, or soon after a change. It is grouped with the nodes that are due next.
+The intervals have jitter, which changes the groups from one check to the next, and spreads the checks over time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PAUSE_S: Final = defaults.NETWORK_CHECK_PAUSE_MS / 1000
 _REFILL_S: Final = defaults.NETWORK_CHECK_REFILL_MS / 1000
 #: The earliest and the latest time for a new leader's first check of a node. Until the earliest, the nodes reconnect.
 _FIRST_CHECK_S: Final = (10.0, 30.0)
-#: A group takes along nodes that were checked a moment ago only to reach this size. With three nodes, a fault of one
+#: Nodes that were checked a moment ago join a group only to bring it to this size. With three nodes, a fault of one
 #: node can be told from a fault of a path.
 _SMALLEST_GROUP: Final = 3
 #: How long a node is left out after a check in which it had no result. The time doubles with each further such check.

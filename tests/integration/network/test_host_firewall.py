@@ -217,7 +217,7 @@ def test_the_rule_returns_once_and_leaves_when_asked(lab: Lab) -> None:
     assert "orch" not in nft(lab, "list ruleset")
 
 
-def test_the_firewall_is_untouched_until_the_agent_has_spoken(lab: Lab, net: NetworkClient) -> None:
+def test_the_firewall_is_untouched_until_the_agent_has_sent_its_setting(lab: Lab, net: NetworkClient) -> None:
     """Otherwise a node with --firewall=off would change it at every boot."""
     nft(lab, CLOSED)
     net.reconcile()

@@ -119,7 +119,7 @@ def test_the_defaults(hosts: list[NodeDescription], spec: NetworkSpec, expected:
     assert " ".join(name for name, value in got.items() if value) == expected
 
 
-def test_every_entrance_applies_the_defaults_once() -> None:
+def test_every_way_to_create_a_network_applies_the_defaults_once() -> None:
     """A stack's network, a single network and the ingress network get them, and keep them when the nodes change."""
 
     async def scenario() -> None:

@@ -101,8 +101,8 @@ class StackParts:
         self._configs: dict[str, str] = {}
         #: The specs of the networks that the deploy creates, by ID.
         self.new_networks: dict[str, NetworkSpec] = {}
-        #: The networks for which the file now spells out what was a default, such as ``enable_ipv6: false``, or no
-        #: longer does. They must be written, but are no change to the stack.
+        #: The networks for which the file has added or removed a setting that only confirms their state, such as
+        #: ``enable_ipv6: false``. They must be written, but do not count as a change to the stack.
         self.confirmed_networks: list[Network] = []
 
     def deploy(self) -> None:
