@@ -4,7 +4,7 @@
 # The packages come from the host's Debian mirror. On other distributions, set DEBIAN_MIRROR to the URL of one, and
 # install debian-archive-keyring.
 
-# use_debian_13: fetches its package lists into this directory, and sets `apt` to the command that uses them.
+# use_debian_13 [OPTION...]: fetches its package lists into this directory, and sets `apt` to the command that uses them.
 use_debian_13() {
   local mirror
   # shellcheck disable=SC2016 # apt expands the field
@@ -13,7 +13,7 @@ use_debian_13() {
   mkdir -p lists/partial
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >sources.list
   apt=(apt-get -qq -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
-    -o "Dir::State::Lists=$PWD/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$PWD" -o Acquire::Languages=none)
+    -o "Dir::State::Lists=$PWD/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$PWD" -o Acquire::Languages=none "$@")
   "${apt[@]}" update
 }
 

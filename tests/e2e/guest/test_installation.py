@@ -13,8 +13,8 @@ from support.cluster.old_release import NEXT_VERSION
 from support.guest.hosts import Host, booted
 from support.guest.installed_site import (
     INSTALL,
-    _wait_for_nodes,
-    _wait_for_site,
+    wait_for_nodes,
+    wait_for_site,
     assert_only_data_is_left,
     start_site,
 )
@@ -73,7 +73,7 @@ def upgrade(host: Host) -> None:
     assert "upgraded" in output
     assert "cluster init" not in output
     _assert_usable_without_root(host)
-    _wait_for_site(host)
+    wait_for_site(host)
     assert host.run("pgrep httpd") == before
 
 
@@ -83,7 +83,7 @@ def join_behind_firewall(manager: Host, worker: Host) -> None:
         enter_nodes = f"s/^define NODES4 = .*/define NODES4 = {{ {manager.address}, {worker.address} }}/"
         host.run(f"sed '{enter_nodes}' orch/deploy/firewall.nft >/etc/nftables.conf && systemctl enable --now nftables")
     worker.run(manager.run("orch cluster token worker | grep -o 'orch cluster join.*'"))
-    _wait_for_site(manager, worker)
+    wait_for_site(manager, worker)
     assert "swap" not in manager.run("orch node ps --no-trunc node2")
     manager.run("orch doctor network")
 
@@ -113,16 +113,16 @@ def restart_daemons(manager: Host, worker: Host) -> None:
 def fill_run_directory(manager: Host, worker: Host) -> None:
     """A node is unhealthy while /run is full."""
     worker.run("fallocate -l $(df -B1 --output=avail /run | tail -1) /run/filler")
-    _wait_for_nodes(manager, "Ready", "Unhealthy")
+    wait_for_nodes(manager, "Ready", "Unhealthy")
     worker.run("rm /run/filler")
-    _wait_for_nodes(manager, "Ready", "Ready")
+    wait_for_nodes(manager, "Ready", "Ready")
 
 
 def reboot_each(manager: Host, worker: Host) -> None:
     """Tasks return after a reboot, and the journal keeps every process's lines with their priorities."""
     for host in (worker, manager):
         host.reboot()
-        _wait_for_site(manager, worker)
+        wait_for_site(manager, worker)
     entries = [json.loads(line) for line in worker.run("journalctl -b -1 -u 'orch*' -o json").splitlines()]
     for text, priority in (
         ("orchd.started", "6"),
@@ -143,14 +143,14 @@ def cut_power(manager: Host, worker: Host) -> None:
         host.power_on()
     for host in (manager, worker):
         host.wait_for_boot()
-    _wait_for_site(manager, worker)
+    wait_for_site(manager, worker)
     assert "last-write" in manager.run("orch secret ls")
 
 
 def remove(manager: Host, worker: Host) -> None:
     """A manager that other nodes depend on needs --force. Neither host keeps anything but its data."""
     assert "quorum" in manager.run("! orch/deploy/install.sh --uninstall 2>&1")
-    _wait_for_site(manager, worker)
+    wait_for_site(manager, worker)
     for host, command in ((worker, "/opt/orch/uninstall.sh"), (manager, "orch/deploy/install.sh --uninstall --force")):
         assert "/var/lib/orch" in host.run(command)
         assert_only_data_is_left(host)

@@ -2,6 +2,8 @@
 
 The kernel is User Mode Linux (``build-kernel.sh``), so no KVM is needed. The disk comes from ``make-disk.sh``. Both are
 built at first use and cached. The hosts install packages through ``package_proxy.py``.
+
+The release `ARM64` is the exception: QEMU emulates that host, with the disk and the kernel from ``make-arm64-disk.sh``.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import platform
 import re
 import shlex
 import signal
@@ -18,6 +21,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
 from pip._internal.models.index import PyPI
 
 from support.cluster.playground_driver import wait_for
@@ -26,20 +30,26 @@ from support.guest.package_proxy import PackageProxy
 from support.paths import ROOT
 from support.process_state import in_network_namespace
 
+#: In place of a release: Debian 13 for arm64, with Debian's own kernel.
+ARM64 = "arm64"
+
 _HERE = Path(__file__).resolve().parent
 _SUBNET = "172.31.25"
-_GATEWAY = f"{_SUBNET}.1"
+#: The address of the switch, where a test can listen.
+GATEWAY = f"{_SUBNET}.1"
 _PROXY_PORT = 3128
 _BOOT_TIMEOUT_S = 300
+_EMULATION_SLOWDOWN = 10
 _CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
 def base_image(release: str) -> Path:
-    """Returns the output directory of ``make-disk.sh`` for a Debian release, running the script if necessary."""
-    script = _HERE / "make-disk.sh"
+    """Returns the directory with the disk of a Debian release, and builds it if necessary."""
+    script = _HERE / ("make-arm64-disk.sh" if release == ARM64 else "make-disk.sh")
     directory = machine.CACHE / f"{release}-{hashlib.sha256(script.read_bytes()).hexdigest()[:12]}"
     if not directory.exists():
-        subprocess.run([script, release, directory], check=True)
+        arguments = [] if release == ARM64 else [release]
+        subprocess.run([script, *arguments, directory], check=True)
     return directory
 
 
@@ -64,26 +74,39 @@ class Host:
     def address(self) -> str:
         return f"{_SUBNET}.{10 + self.number}"
 
+    @property
+    def is_emulated(self) -> bool:
+        return self.image.name.startswith(ARM64)
+
+    @property
+    def slowdown(self) -> int:
+        """The factor by which time limits grow on this host."""
+        return _EMULATION_SLOWDOWN if self.is_emulated else 1
+
+    @property
+    def disk(self) -> Path:
+        """The file that receives the host's writes."""
+        return self.directory / f"{self.name}.disk"
+
     def power_on(self) -> None:
         """Starts the kernel and returns at once; see `wait_for_boot`."""
-        # Each system call switches between two processes of this machine, which is cheaper on one CPU.
-        cpus = sorted(os.sched_getaffinity(0))
+        if self.is_emulated and not self.disk.exists():
+            subprocess.run(["cp", "--sparse=always", self.image / "disk.img", self.disk], check=True)
+        options = [
+            "net.ifnames=0",
+            f"ip={self.address}::{GATEWAY}:255.255.255.0:{self.name}:eth0:off",
+            f"systemd.hostname={self.name}",
+        ]
+        command = self._qemu_command(options) if self.is_emulated else self._user_mode_linux_command(options)
         with (self.directory / f"{self.name}.console").open("ab") as console:
             self._kernel = subprocess.Popen(
-                [
-                    "taskset", "--cpu-list", str(cpus[self.number % len(cpus)]),
-                    "nsenter", f"--net={self.namespace}", machine.kernel(), "mem=1500M", f"uml_dir={self.directory}",
-                    f"ubd0={self.directory}/{self.name}.cow,{self.image}/disk.img", "root=/dev/ubda", "rw",
-                    f"eth0=tuntap,tap{self.number},02:00:00:00:25:{self.number:02x}", "net.ifnames=0",
-                    f"ip={self.address}::{_GATEWAY}:255.255.255.0:{self.name}:eth0:off",
-                    f"systemd.hostname={self.name}", "con=null", "con0=null,fd:1",
-                ],
+                ["nsenter", f"--net={self.namespace}", *command],
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
                 env=os.environ | {"TMPDIR": "/dev/shm"},
-                start_new_session=True,
-            )  # fmt: skip
+                process_group=0,
+            )
 
     def power_off(self) -> None:
         """Cuts the power: data in the host's page cache is lost."""
@@ -95,7 +118,7 @@ class Host:
     def wait_for_boot(self, previous_boot_id: str = "") -> None:
         """Waits until the host answers over SSH with a new boot ID."""
         label = f"{self.name} boots (see {self.directory}/{self.name}.console)"
-        wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, label, _BOOT_TIMEOUT_S)
+        wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, label, _BOOT_TIMEOUT_S * self.slowdown)
 
     def reboot(self) -> None:
         """Reboots through systemd and waits until the host is back."""
@@ -113,12 +136,12 @@ class Host:
             [
                 "nsenter", f"--net={self.namespace}", "ssh", "-F", "none", "-i", self.image / "key",
                 "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null", "-oLogLevel=ERROR", "-oBatchMode=yes",
-                "-oConnectTimeout=30", "-oServerAliveInterval=5", "-oServerAliveCountMax=24",
-                f"root@{self.address}", command,
+                f"-oConnectTimeout={30 * self.slowdown}", f"-oServerAliveCountMax={24 * self.slowdown}",
+                "-oServerAliveInterval=5", f"root@{self.address}", command,
             ],
             input=stdin,
             capture_output=True,
-            timeout=timeout_s,
+            timeout=timeout_s * self.slowdown,
             check=False,
         )  # fmt: skip
         output, errors = (stream.decode(errors="replace") for stream in (result.stdout, result.stderr))
@@ -137,6 +160,31 @@ class Host:
     def _boot_id(self) -> str:
         return self.run("cat /proc/sys/kernel/random/boot_id", check=False)
 
+    def _mac_address(self) -> str:
+        return f"02:00:00:00:25:{self.number:02x}"
+
+    def _user_mode_linux_command(self, kernel_options: list[str]) -> list[str]:
+        # Each system call switches between two processes of this machine, which is cheaper on one CPU.
+        cpus = sorted(os.sched_getaffinity(0))
+        return [
+            "taskset", "--cpu-list", str(cpus[self.number % len(cpus)]),
+            str(machine.kernel()), "mem=1500M", f"uml_dir={self.directory}",
+            f"ubd0={self.disk},{self.image}/disk.img", "root=/dev/ubda", "rw",
+            f"eth0=tuntap,tap{self.number},{self._mac_address()}", "con=null", "con0=null,fd:1", *kernel_options,
+        ]  # fmt: skip
+
+    def _qemu_command(self, kernel_options: list[str]) -> list[str]:
+        # With -icount, the host's clock counts instructions, so slow emulation does not trip orch's own deadlines.
+        return [
+            "qemu-system-aarch64", "-machine", "virt,gic-version=3", "-cpu", "neoverse-n1", "-m", "1024",
+            "-accel", "tcg", "-icount", "shift=0,sleep=on", "-display", "none", "-monitor", "none", "-serial", "stdio",
+            "-kernel", f"{self.image}/kernel", "-initrd", f"{self.image}/initrd",
+            "-append", " ".join(["console=ttyAMA0", "quiet", *kernel_options]),
+            "-drive", f"file={self.disk},format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci",
+            "-netdev", f"tap,id=eth0,ifname=tap{self.number},script=no,downscript=no",
+            "-device", f"virtio-net-pci,netdev=eth0,mac={self._mac_address()},romfile=",
+        ]  # fmt: skip
+
 
 @contextlib.contextmanager
 def booted(
@@ -146,12 +194,15 @@ def booted(
 
     `prepare` runs on the first host only. All hosts then boot from copies of its disk, which saves installations.
     """
-    subprocess.run([_HERE / "build-kernel.sh"], check=True)
+    if release != ARM64:
+        if platform.machine() != "x86_64":
+            pytest.skip("User Mode Linux runs only on x86_64")
+        subprocess.run([_HERE / "build-kernel.sh"], check=True)
     image = base_image(release)
     with _switch(count) as namespace, _package_proxy(namespace, image), contextlib.ExitStack() as cleanup:
         hosts = [Host(number, namespace, image, directory) for number in range(1, count + 1)]
         for host in hosts:
-            cleanup.callback((directory / f"{host.name}.cow").unlink, missing_ok=True)
+            cleanup.callback(host.disk.unlink, missing_ok=True)
             cleanup.callback(host.power_off)
         if prepare is not None:
             _clone_prepared(hosts[0], hosts[1:], prepare)
@@ -171,14 +222,13 @@ def _clone_prepared(template: Host, clones: list[Host], prepare: Callable[[Host]
     template.run(": >/etc/machine-id && rm -f /etc/hostname /var/lib/dbus/machine-id && sync")
     template.power_off()
     for clone in clones:
-        disks = [host.directory / f"{host.name}.cow" for host in (template, clone)]
-        subprocess.run(["cp", "--sparse=always", *disks], check=True)
+        subprocess.run(["cp", "--sparse=always", template.disk, clone.disk], check=True)
 
 
 @contextlib.contextmanager
 def _switch(ports: int) -> Iterator[Path]:
     name = f"orch-hosts-{os.getpid()}"
-    commands = ["link set lo up", "link add switch up type bridge", f"address add {_GATEWAY}/24 dev switch"]
+    commands = ["link set lo up", "link add switch up type bridge", f"address add {GATEWAY}/24 dev switch"]
     for number in range(1, ports + 1):
         commands += [f"tuntap add tap{number} mode tap", f"link set tap{number} master switch up"]
     subprocess.run(["ip", "netns", "add", name], check=True)
@@ -193,7 +243,7 @@ def _switch(ports: int) -> Iterator[Path]:
 def _package_proxy(namespace: Path, image: Path) -> Iterator[None]:
     mirrors = re.findall(r"//([^/]+)", (image / "sources.list").read_text())
     registries = {*mirrors, PyPI.netloc, PyPI.file_storage_domain}
-    with in_network_namespace(namespace, lambda: PackageProxy((_GATEWAY, _PROXY_PORT), registries)) as proxy:
+    with in_network_namespace(namespace, lambda: PackageProxy((GATEWAY, _PROXY_PORT), registries)) as proxy:
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         try:
             yield
@@ -203,7 +253,7 @@ def _package_proxy(namespace: Path, image: Path) -> Iterator[None]:
 
 def _configure(host: Host) -> None:
     """Writes the host name as Debian's installer does, points apt and pip at the proxy, and turns ACME off."""
-    proxy = f"http://{_GATEWAY}:{_PROXY_PORT}"
+    proxy = f"http://{GATEWAY}:{_PROXY_PORT}"
     host.write("/etc/apt/apt.conf.d/90proxy", f'Acquire::http {{ Proxy "{proxy}"; Pipeline-Depth 0; }};\n')
     host.write("/etc/pip-ca.crt", _CA_BUNDLE.read_text())
     host.write("/etc/pip.conf", f"[global]\ncert = /etc/pip-ca.crt\nproxy = {proxy}\n")

@@ -32,11 +32,11 @@ def start_site(host: Host, busybox: Path) -> None:
     host.check_out()
     host.run(INSTALL)
     host.run("orch cluster init")
-    _wait_for_nodes(host, "Ready")
+    wait_for_nodes(host, "Ready")
     build_box(host, busybox)
     host.write("web.yml", WEB)
     host.run("orch deploy --stack site web.yml")
-    _wait_for_site(host)
+    wait_for_site(host)
 
 
 def build_box(host: Host, busybox: Path) -> None:
@@ -72,22 +72,29 @@ def assert_only_data_is_left(host: Host) -> None:
     host.run("test -d /var/lib/orch/volumes")
 
 
-def _wait_for_nodes(manager: Host, *statuses: str) -> None:
+def wait_for_nodes(manager: Host, *statuses: str) -> None:
     command = "orch node ls --format '{{.Status}}'"
-    wait_for(lambda: tuple(manager.run(command, check=False).split()) == statuses, f"nodes are {statuses}", LIMIT_S)
+    limit_s = LIMIT_S * manager.slowdown
+    wait_for(lambda: tuple(manager.run(command, check=False).split()) == statuses, f"nodes are {statuses}", limit_s)
 
 
-def _wait_for_site(*hosts: Host) -> None:
+def fetch(host: Host, *urls: str) -> str:
+    """Returns the pages that a client outside the cluster gets, one after another. site.test resolves to the host."""
+    curl = ["curl", "--silent", "--noproxy", "*", "--max-time", str(10 * host.slowdown), "--insecure"]
+    curl += ["--resolve", f"site.test:443:{host.address}", *urls]
+    command = ["nsenter", f"--net={host.namespace}", *curl]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+
+def wait_for_site(*hosts: Host) -> None:
     """Waits until each host runs a web server and answers a client outside the cluster. The first is the manager."""
 
     def serves(host: Host) -> bool:
         # Several connections, so that the balancer also picks the other host's task.
-        curl = ["curl", "--silent", "--noproxy", "*", "--max-time", "10", *[f"http://{host.address}:8080/"] * 6]
-        curl += ["--insecure", "--resolve", f"site.test:443:{host.address}", *["https://site.test/"] * 2]
-        pages = subprocess.run(["nsenter", f"--net={host.namespace}", *curl], capture_output=True, check=False).stdout
-        return pages == b"hello\n" * 8
+        return fetch(host, *[f"http://{host.address}:8080/"] * 6, *["https://site.test/"] * 2) == "hello\n" * 8
 
     for host in hosts:
         host.run("until pgrep httpd; do sleep 1; done", timeout_s=LIMIT_S)
-    _wait_for_nodes(hosts[0], *["Ready"] * len(hosts))
-    wait_for(lambda: all(map(serves, hosts)), "the published port and the route answer on every host", LIMIT_S)
+    wait_for_nodes(hosts[0], *["Ready"] * len(hosts))
+    limit_s = LIMIT_S * hosts[0].slowdown
+    wait_for(lambda: all(map(serves, hosts)), "the published port and the route answer on every host", limit_s)

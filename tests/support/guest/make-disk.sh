@@ -17,7 +17,9 @@ work=$(mktemp -d "$folder.XXXXXX")
 trap 'rm -rf --one-file-system "$work"' EXIT
 root=$work/root
 packages=systemd,systemd-sysv,dbus,udev,iproute2,openssh-server,sudo,python3,ca-certificates,procps,curl
-unshare --mount debootstrap --variant=minbase --include="$packages" "$release" "$root"
+# By default, wget would wait for hours for a mirror that does not answer.
+printf 'timeout = 60\ntries = 3\n' >"$work/wgetrc"
+WGETRC=$work/wgetrc unshare --mount debootstrap --variant=minbase --include="$packages" "$release" "$root"
 
 echo '/dev/ubda / ext4 defaults 0 1' >"$root/etc/fstab"
 echo '127.0.0.1 localhost' >"$root/etc/hosts"

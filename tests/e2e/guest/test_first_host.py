@@ -1,0 +1,100 @@
+"""A user's first host: systemd, cgroup v2 and ufw. No playground has the first two, or the sandbox of orchd's unit."""
+
+from __future__ import annotations
+
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+from support.cluster.playground_driver import wait_for
+from support.guest.hosts import ARM64, GATEWAY, Host, booted
+from support.guest.installed_site import INSTALL, LIMIT_S, WEB, build_box, wait_for_site
+from support.process_state import in_network_namespace
+
+# .ci/run names the first test. As a `slow` test, it would run among the clusters, where it could download nothing.
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.timeout(1200)
+def test_x86_64(tmp_path: Path, busybox: str) -> None:
+    """orch installs on Debian 12, serves a stack behind ufw, enforces limits, and serves again after a reboot."""
+    with booted(1, tmp_path) as (host,):
+        host.run("apt-get update -qq --error-on=any && apt-get install -qq -y --no-install-recommends ufw")
+        follow_steps(host, Path(busybox))
+
+
+@pytest.mark.timeout(7200)
+def test_arm64(tmp_path: Path) -> None:
+    """It does the same on Debian 13 for arm64, with Debian's own kernel."""
+    with booted(1, tmp_path, ARM64) as (host,):
+        assert host.run("uname -m") == "aarch64\n"
+        follow_steps(host, host.image / "busybox")
+
+
+def follow_steps(host: Host, busybox: Path) -> None:
+    def deploy(host: Host) -> None:
+        build_box(host, busybox)
+        deploy_behind_firewall(host)
+
+    try:
+        for step in (install, deploy, connect_out, enforce_limits, check_health, reboot):
+            print(time.strftime("%T"), step.__name__, flush=True)
+            step(host)
+    finally:
+        (host.directory / "journal").write_text(host.run("journalctl", check=False))
+
+
+def install(host: Host) -> None:
+    """The installer accepts the host, and the command that it prints creates a cluster."""
+    assert host.run("stat --file-system --format %T /sys/fs/cgroup") == "cgroup2fs\n"
+    host.run("ufw allow 22/tcp && ufw --force enable")
+    host.check_out()
+    assert "orch cluster init" in host.run(INSTALL)
+    host.run("orch cluster init")
+
+
+def deploy_behind_firewall(host: Host) -> None:
+    """The deploy says how to open its ports. Then the route and the published port answer another host."""
+    host.write("web.yml", WEB)
+    assert "orch node firewall" in host.run("orch deploy --stack site web.yml 2>&1")
+    assert "8080" not in host.run("ufw status")
+    host.run("orch node firewall --apply")
+    wait_for_site(host)
+
+
+def connect_out(host: Host) -> None:
+    """A task reaches another host, which sees the address of the task's host."""
+    with in_network_namespace(host.namespace, lambda: socket.create_server((GATEWAY, 0))) as server:
+        server.settimeout(LIMIT_S)
+        host.run(f"orch exec site_web nc {GATEWAY} {server.getsockname()[1]} -e true")
+        connection, (address, _) = server.accept()
+        connection.close()
+    assert address == host.address
+
+
+def enforce_limits(host: Host) -> None:
+    """The kernel kills a container that exceeds its memory limit, and it knows the limits on CPU and processes."""
+    script = "cd /sys/fs/cgroup; cat cpu.max pids.max; exec dd if=/dev/zero of=/dev/null bs=64M count=1"
+    output = host.run(f"orch run --rm --memory 32m --cpus 0.5 --pids-limit 20 box:1 sh -c '{script}'; echo $?")
+    assert output.splitlines() == ["50000 100000", "20", "137"]
+    assert "Memory cgroup out of memory" in host.run("dmesg")
+
+
+def check_health(host: Host) -> None:
+    """The network check works within the sandbox of orchd's unit, and finds nothing."""
+    host.run("orch doctor network")
+    limit_s = LIMIT_S * host.slowdown
+    wait_for(lambda: "All is well" in host.run("orch status", check=False), "a healthy status", limit_s)
+    journal = host.run("journalctl --unit 'orch*'")
+    assert "Traceback" not in journal
+    assert "Operation not permitted" not in journal
+
+
+def reboot(host: Host) -> None:
+    """The stack returns by itself, and ufw still lets its traffic pass."""
+    host.reboot()
+    assert "Status: active" in host.run("ufw status")
+    wait_for_site(host)
+    connect_out(host)
