@@ -8,7 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tests/scripts/groups.sh
 
-usual_parts=(unit simulation fuzz node gateway web docs cluster releases routes volumes hosts outages load etcd versions faults)
+usual_parts=(unit simulation fuzz node gateway web docs cluster releases routes volumes hosts outages load etcd versions faults arm64)
 all_parts=("${usual_parts[@]}" soak guest)
 
 cluster=tests/e2e/cluster
@@ -61,10 +61,11 @@ run_part() {
       ORCH_TEST_DATASTORE=etcd alone "faults on etcd" tests/e2e/faults --tier slow ;;
     # Without xdist, -s can show its figures.
     soak) wrapper=tests/isolated.sh test_group soak tests/e2e/cluster/nodes/test_soak.py --tier long ;;
+    arm64) test_group arm64 tests/e2e/guest/test_first_host.py::test_arm64 --tier long ;;
     guest)
       # These boot their own kernel (User-Mode Linux, x86 only), and download packages.
       [ "$(uname -m)" != x86_64 ] || group "guest kernel" tests/support/guest/build-kernel.sh
-      test_group guest tests/e2e/guest --tier long --numprocesses 1 ;;
+      test_group guest tests/e2e/guest --tier long --numprocesses 1 -k "not arm64" ;;
   esac
 }
 

@@ -13,10 +13,10 @@ from support.cluster.old_release import NEXT_VERSION
 from support.guest.hosts import Host, booted
 from support.guest.installed_site import (
     INSTALL,
-    wait_for_nodes,
-    wait_for_site,
     assert_only_data_is_left,
     start_site,
+    wait_for_nodes,
+    wait_for_site,
 )
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
