@@ -45,8 +45,8 @@ _NESTED = 0x8000
 _TYPE_MASK = 0x3FFF
 
 _BUFFER_BYTES = 4 << 20
-#: The receive buffer that all sockets of this single-threaded process share. A dump datagram has at most 32 KiB.
-_receive_buffer = bytearray(64 << 10)
+#: The most that one read returns. A dump datagram has at most 32 KiB.
+_READ_BYTES = 64 << 10
 #: The number of requests in one send. Each acknowledgement takes about 800 bytes of the socket's receive buffer, so
 #: this many cannot overflow it.
 _REQUESTS_PER_SEND = 128
@@ -195,26 +195,24 @@ class NetlinkSocket:
         """Discards queued responses to abandoned requests."""
         try:
             while True:
-                self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
+                self._socket.recv(_READ_BYTES, socket.MSG_DONTWAIT)
         except OSError:
             return
 
     def _receive(self, description: str) -> list[_Message]:
         try:
-            size = self._socket.recv_into(_receive_buffer, 0, socket.MSG_DONTWAIT)
+            data = self._socket.recv(_READ_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError as failure:
             raise KernelError(description, errno.ENODATA, reason="the kernel did not respond") from failure
         except OSError as failure:
             raise KernelError(description, failure.errno or errno.EIO) from failure
         messages = []
         offset = 0
-        while offset + _HEADER.size <= size:
-            length, kind, flags, sequence, _port = _HEADER.unpack_from(_receive_buffer, offset)
+        while offset + _HEADER.size <= len(data):
+            length, kind, flags, sequence, _port = _HEADER.unpack_from(data, offset)
             if length < _HEADER.size:
                 break
-            messages.append(
-                _Message(kind, flags, sequence, bytes(_receive_buffer[offset + _HEADER.size : offset + length]))
-            )
+            messages.append(_Message(kind, flags, sequence, data[offset + _HEADER.size : offset + length]))
             offset += (length + 3) & ~3
         return messages
 
