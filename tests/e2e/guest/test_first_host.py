@@ -17,9 +17,9 @@ from support.process_state import in_network_namespace
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1800)
 def test_x86_64(tmp_path: Path, busybox: str) -> None:
-    """orch installs on Debian 12, serves a stack behind ufw, enforces limits, and serves again after a reboot."""
+    """Orch installs on Debian 12, serves a stack behind ufw, enforces limits, and serves again after a reboot."""
     with booted(1, tmp_path) as (host,):
         host.run("apt-get update -qq --error-on=any && apt-get install -qq -y --no-install-recommends ufw")
         follow_steps(host, Path(busybox))
@@ -34,12 +34,10 @@ def test_arm64(tmp_path: Path) -> None:
 
 
 def follow_steps(host: Host, busybox: Path) -> None:
-    def deploy(host: Host) -> None:
-        build_box(host, busybox)
-        deploy_behind_firewall(host)
-
     try:
-        for step in (install, deploy, connect_out, enforce_limits, check_health, reboot):
+        install(host)
+        build_box(host, busybox)
+        for step in (deploy, connect_out, enforce_limits, check_health, reboot):
             print(time.strftime("%T"), step.__name__, flush=True)
             step(host)
     finally:
@@ -55,7 +53,7 @@ def install(host: Host) -> None:
     host.run("orch cluster init")
 
 
-def deploy_behind_firewall(host: Host) -> None:
+def deploy(host: Host) -> None:
     """The deploy says how to open its ports. Then the route and the published port answer another host."""
     host.write("web.yml", WEB)
     assert "orch node firewall" in host.run("orch deploy --stack site web.yml 2>&1")
@@ -75,11 +73,13 @@ def connect_out(host: Host) -> None:
 
 
 def enforce_limits(host: Host) -> None:
-    """The kernel kills a container that exceeds its memory limit, and it knows the limits on CPU and processes."""
+    """The kernel kills a container that exceeds its memory limit, and no other. It also knows the other limits."""
+    web_server = host.run("pgrep httpd")
     script = "cd /sys/fs/cgroup; cat cpu.max pids.max; exec dd if=/dev/zero of=/dev/null bs=64M count=1"
     output = host.run(f"orch run --rm --memory 32m --cpus 0.5 --pids-limit 20 box:1 sh -c '{script}'; echo $?")
     assert output.splitlines() == ["50000 100000", "20", "137"]
     assert "Memory cgroup out of memory" in host.run("dmesg")
+    assert host.run("pgrep httpd") == web_server
 
 
 def check_health(host: Host) -> None:

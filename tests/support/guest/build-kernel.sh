@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the User Mode Linux kernel for these tests from Debian's source and caches it (10 MB). Takes five minutes on
+# Builds the User Mode Linux kernel for these tests from Debian's source and caches it (10 MB). Takes up to ten minutes on
 # two cores and 2 GB of temporary disk space. Needs root to install missing packages.
 #
 #   tests/support/guest/build-kernel.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the disk of a Debian 13 host for arm64, with Debian's own kernel, and installs QEMU to run it. Needs root and
-# takes about two minutes.
+# takes about a minute.
 #
 #   tests/support/guest/make-arm64-disk.sh FOLDER
 #

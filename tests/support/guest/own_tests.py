@@ -19,9 +19,7 @@ def run_tests(scratch: Path, *tests: str, setup: str = "true") -> None:
         setup: a shell command to run first.
     """
     if not machine.kernel().exists():
-        pytest.skip(
-            "there is no kernel for it yet: tests/support/guest/build-kernel.sh makes it, once, in five minutes"
-        )
+        pytest.skip("there is no kernel for it yet: tests/support/guest/build-kernel.sh makes it, once, in ten minutes")
     command = f"{setup} && python -m pytest -p no:cacheprovider --color=no --tier all {' '.join(tests)}"
     result = machine.run(command, directory=ROOT, scratch=scratch, timeout_s=600)
     assert result.status == 0, result.output[-8000:]
