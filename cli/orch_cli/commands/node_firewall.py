@@ -15,9 +15,9 @@ from orch_model.network.firewall_openings import NODES
 from orch_proto.daemon_pb2 import HostFirewallResponse
 
 _ACTIONS: Final = {
-    "--apply": "run the commands",
-    "--allow-nodes": "only open the cluster ports to the cluster's nodes, also to those that join later",
-    "--remove": "close all that orch has opened, also the cluster ports",
+    "--apply": "run the commands that open the ports",
+    "--allow-nodes": "only open the cluster ports to the cluster's nodes, including those that join later",
+    "--remove": "close all ports that orch has opened, including the cluster ports",
 }
 
 
@@ -48,7 +48,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         return EXIT_OK
     paragraphs = ["\n".join(f"Ran: {command}" for command in report.ran)]
     if action == "--remove":
-        paragraphs.append("orch keeps no port of this host's firewall open.")
+        paragraphs.append("orch has closed all ports that it had opened in this host's firewall.")
     else:
         paragraphs += _paragraphs(report, arguments.destination)
     print("\n\n".join(filter(None, paragraphs)))

@@ -46,7 +46,7 @@ class BlockedTrafficWarnings:
     async def check(self) -> None:
         """Asks the nodes, and prints a warning for each new problem.
 
-        Errors are ignored, because the warnings are no part of the deploy, and an older leader refuses the probe.
+        Errors are ignored, because the warnings must not fail the deploy, and an older leader refuses the probe.
         """
         with suppress(orch.OrchError):
             for problem in await self._cluster.services.blocked_traffic(**self._where):
