@@ -199,9 +199,11 @@ class _Addition:
         warn(*(f"{shell.name}: {finding}" for finding in facts.findings))
         if facts.daemon.version != VERSION:
             await install(shell)
-        if shell.name not in self._firewalls and closed_openings(firewall := await remote_firewall(shell)):
-            self._firewalls[shell.name] = firewall
-            return None
+        if shell.name not in self._firewalls:
+            firewall = await remote_firewall(shell)
+            if closed_openings(firewall):
+                self._firewalls[shell.name] = firewall
+                return None
         report(shell, f"joining through {facts.manager}")
         join = f"{ORCH} cluster join --token - --availability {self._availability} {shlex.quote(facts.manager)}"
         script = piped(self._tokens.manager if self._role == "manager" else self._tokens.worker, join)

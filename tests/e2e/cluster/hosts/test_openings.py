@@ -120,7 +120,7 @@ def test_node_add_asks_about_both_firewalls(tmp_path: Path) -> None:
         assert "orch: " not in manager.shell("ufw show added").stdout + worker.shell("ufw show added").stdout
 
         keyboard, terminal = os.openpty()
-        with open(keyboard, "r+b", buffering=0) as screen, open(terminal, "r+b", buffering=0) as device:
+        with os.fdopen(keyboard, "r+b", buffering=0) as screen, os.fdopen(terminal, "r+b", buffering=0) as device:
             screen.write(b"y\ny\n")
             command = [str(ORCH), "--host", f"unix://{manager.node.manager_socket}", "node", "add", "root@new"]
             added = subprocess.run(command, stdin=device, stderr=device, stdout=subprocess.PIPE, text=True, check=False)
