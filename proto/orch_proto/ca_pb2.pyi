@@ -109,7 +109,6 @@ class PrepareJoinRequest(_message.Message):
 
     TOKEN_FIELD_NUMBER: _builtins.int
     token: _builtins.str
-    """Safe: it only proves that the caller may join."""
     def __init__(
         self,
         *,

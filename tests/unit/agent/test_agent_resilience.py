@@ -33,7 +33,7 @@ from orch_agent.network.probe_packets import Packet, echo
 resource.setrlimit(resource.RLIMIT_NOFILE, (2000, 2000))
 while os.dup(0) < 1024:
     pass
-assert len(echo([Packet("127.0.0.1", 96)], 7)) <= 1
+assert len(echo([Packet("127.0.0.1", 96)], 7, 1)) <= 1
 """
 
 
