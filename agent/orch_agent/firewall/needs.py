@@ -56,7 +56,7 @@ def node_needs(facts: FirewallFacts, firewalls: Sequence[Firewall]) -> Iterator[
             yield Need(TASKS, "the outgoing and internal traffic of tasks", rules)
     if any(Hook.INPUT in firewall.chains for firewall in firewalls):
         udp_ports = "-".join(map(str, facts.udp_ports))
-        description = f"{facts.manager_port}/tcp, {udp_ports}/udp and ICMP from this cluster's nodes, also future ones"
+        description = f"{facts.manager_port}/tcp, {udp_ports}/udp and ICMP from this cluster's nodes"
         yield Need(NODES, description, ())
         for address in sorted(facts.addresses):
             yield Need(NODES, description, rules_for(_node_traffic(facts, address), unmarked), address)

@@ -202,9 +202,11 @@ class HostOpenings:
                     opening.is_open = False
                     notes.append(f"orch does not replace your rule `{refusal}`. Delete it to open that port.")
         # No command can open a port for a later node or a later promotion. The daemon does that, once it has consent.
-        if self._is_automatic and NODES in openings and NODES not in changes.record.agreed:
-            openings[NODES].is_open = False
-            openings[NODES].commands[:] = [_ALLOW_NODES]
+        if self._is_automatic and NODES in openings:
+            openings[NODES].description += ", also future ones"
+            if NODES not in changes.record.agreed:
+                openings[NODES].is_open = False
+                openings[NODES].commands[:] = [_ALLOW_NODES]
         if JOIN in openings and not facts.is_manager:
             openings[JOIN].is_open = JOIN in changes.record.agreed
         if firewalls:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -252,7 +253,8 @@ def test_the_commands_are_complete_where_the_mark_is_not_accepted(
         shown = host.shell("orch node firewall").stdout.partition("To open all of these")[0]
         host.shell("\n".join(line for line in shown.splitlines() if line.startswith("    ")))
         assert "    sudo" not in host.shell("orch node firewall").stdout.partition("A client")[0]
-        host.shell("orch doctor network --format json | grep -cE '\"(overlay|egress|proxy|ports)\"' | grep -x 0")
+        findings = json.loads(host.shell("orch doctor network --format json", ok=False).stdout)["findings"]
+        assert not {each["subject"] for each in findings} & {"overlay", "egress", "proxy", "ports"}
         assert can_connect(worker, host, API_PORT)
 
 
