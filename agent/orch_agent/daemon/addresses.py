@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final, Protocol
 
-from orch_agent.host.interfaces import cluster_addresses, host_addresses
+from orch_agent.host.interfaces import cluster_addresses, default_route_address, host_addresses, source_address
 from orch_agent.host.membership import NodeMembership
 from orch_model.host_check import check_address
 from orch_model.network.private_addresses import TUNNEL_GUIDE
@@ -129,12 +129,6 @@ def require_own_address(what: str, addresses: NodeAddresses) -> None:
         raise InvalidArgument(what, finding.why, finding.advice)
 
 
-def default_route_address() -> str:
-    """Returns the source address of the host's default route, or the loopback address if there is none."""
-    # These addresses are reserved for documentation (RFC 5737, RFC 3849), so they should match only the default route.
-    return source_address("192.0.2.1") or source_address("2001:db8::1") or "127.0.0.1"
-
-
 def source_addresses(managers: Sequence[str], *, resolves_names: bool = True) -> list[str]:
     """Returns the local IP addresses from which this host connects to managers. `resolves_names` may block on DNS."""
     known = (each for each in map(parse_address, managers) if resolves_names or not _is_name(each))
@@ -184,16 +178,3 @@ def _resolve(address: Address) -> list[Address]:
         return []
     found = (replace(address, host=str(socket_address[0])) for *_, socket_address in records)
     return sorted((each for each in found if not each.is_loopback), key=lambda each: ":" in each.host)
-
-
-def source_address(destination: str) -> str:
-    """Returns the local IP address that the kernel would use to reach `destination`, or "" if there is no route.
-
-    It connects a UDP socket to find out, which sends no packets.
-    """
-    with contextlib.suppress(OSError, ValueError):
-        family = socket.AF_INET if ipaddress.ip_address(destination).version == 4 else socket.AF_INET6
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((destination, 9))
-            return str(probe.getsockname()[0])
-    return ""

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from orch_agent.daemon.addresses import source_address
+from orch_agent.host.interfaces import source_address
 from orch_model.network.private_addresses import OUTSIDE_PRIVATE_NETWORK_ADVICE, TUNNEL_GUIDE, is_private_address
 from orch_proto import defaults
 from orch_proto.ca_pb2 import ManagerAddresses, PrepareJoinRequest, PrepareJoinResponse

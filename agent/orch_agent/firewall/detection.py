@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from typing import Final
 
-from orch_agent.daemon.addresses import default_route_address
 from orch_agent.errors import FirewallCommandFailed
 from orch_agent.firewall.programs import is_installed, run_command
 from orch_agent.firewall.rules import Firewall, Firewalld, Iptables, NftTable, Ufw
+from orch_agent.host.interfaces import default_route_address
 from orch_network.addresses import IPV4, IPV6
 from orch_network.host.features import addresses_by_link
 from orch_network.host.firewall import default_drop_chains, has_legacy_filter

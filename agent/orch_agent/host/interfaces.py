@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
@@ -97,3 +98,22 @@ def cluster_addresses(addresses: Sequence[HostAddress], default_source: str) -> 
         return not each.is_private, each.is_ipv6, each.address != default_source, each.interface != uplink
 
     return sorted(filter(is_usable, addresses), key=rank)
+
+
+def default_route_address() -> str:
+    """Returns the source address of the host's default route, or the loopback address if there is none."""
+    # These addresses are reserved for documentation (RFC 5737, RFC 3849), so they should match only the default route.
+    return source_address("192.0.2.1") or source_address("2001:db8::1") or "127.0.0.1"
+
+
+def source_address(destination: str) -> str:
+    """Returns the local IP address that the kernel would use to reach `destination`, or "" if there is no route.
+
+    It connects a UDP socket to find out, which sends no packets.
+    """
+    with suppress(OSError, ValueError):
+        family = socket.AF_INET if ip_address(destination).version == 4 else socket.AF_INET6
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((destination, 9))
+            return str(probe.getsockname()[0])
+    return ""
