@@ -137,6 +137,9 @@ close_firewall() {
     done <"$state/firewall-undo.sh"
   fi
   rm -f "$state"/firewall{.json,-undo.sh}
+  # ufw also keeps the rules that the administrator has copied from orch's output. They have orch's comment.
+  { LC_ALL=C ufw show added 2>/dev/null || true; } | sed -nE "s/^(ufw( route)?) (allow .* comment 'orch: [^']*')\$/\1 delete \3/p" |
+    while IFS= read -r command; do sh -c "$command" </dev/null >/dev/null 2>&1 || true; done
 }
 
 remove_kernel_state() {

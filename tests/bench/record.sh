@@ -17,6 +17,7 @@ declare -A benchmarks=(
   [failover-frozen]='failover.py --rounds 3 --pause --peer'
   [steady-leader]='steady_leader.py --seconds 120'
   [memory]='memory.py --peer'
+  [network-check]='network_check.py'
   [idle]='idle.py --seconds 30 --settle 10'
   [health-checks]='health_checks.py'
   [commands]='command_start.py'

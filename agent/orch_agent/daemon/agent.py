@@ -127,6 +127,7 @@ class Agent:
             self._network_link,
             in_use=self._stores.in_use,
             assigned=self._assigned_objects,
+            admits_nodes=lambda: self.openings.admits_nodes,
         )
         self._image_jobs = ImageJobs(
             membership,
@@ -154,7 +155,7 @@ class Agent:
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network.connected
-        self.openings = OpeningsMonitor(
+        self.openings: OpeningsMonitor = OpeningsMonitor(
             HostOpenings(options.state_dir, is_automatic=options.firewall),
             self._network_link,
             membership=lambda: node.membership,

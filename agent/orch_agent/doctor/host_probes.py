@@ -50,17 +50,19 @@ class PortResults:
     closed: list[IncomingPort] = field(default_factory=list)
 
 
-def chains_that_drop(family: Family, *hooks: Hook) -> list[str]:
-    """Returns the names of the chains of the host's firewall that may drop packets at the given hooks."""
-    with suppress(KernelError), closing(Nftables()) as nftables:
-        return list(
-            dict.fromkeys(name for hook in hooks for name in dropping_chains(nftables.for_family(family), hook))
-        )
+def chains_that_drop(family: Family, hooks: Iterable[Hook], *, is_marked: bool) -> list[str]:
+    """Returns the names of the chains of the host's firewall that may drop packets at the given hooks.
+
+    `is_marked` says whether orch marks these packets, so that they pass the chains that have its rule at the top.
+    """
+    with suppress(KernelError), closing(Nftables(family)) as nftables:
+        names = (name for hook in hooks for name in dropping_chains(nftables, hook, is_marked=is_marked))
+        return list(dict.fromkeys(names))
     return []
 
 
-async def _firewall_cause(family: Family, *hooks: Hook) -> str:
-    chains = await asyncio.to_thread(chains_that_drop, family, *hooks)
+async def _firewall_cause(family: Family, hooks: Iterable[Hook], *, is_marked: bool) -> str:
+    chains = await asyncio.to_thread(chains_that_drop, family, hooks, is_marked=is_marked)
     if chains:
         return f"the host's firewall blocks the packets, probably in {' or '.join(chains)}"
     return "the host loses the packets, but not in a firewall chain: check its NAT rules, routes and tc filters"
@@ -146,7 +148,7 @@ async def closed_port_findings(closed: Sequence[IncomingPort], family: Family) -
         NodeFinding(
             subject=PORTS,
             what=f"does not admit clients to {listed}",
-            why=await _firewall_cause(family, *hooks),
+            why=await _firewall_cause(family, hooks, is_marked=False),
             advice=advice,
             command=_APPLY if commands else "",
         )
@@ -183,7 +185,7 @@ async def probe_router(router: Path, haproxy_user_id: int) -> list[NodeFinding]:
         NodeFinding(
             subject=PROXY,
             what="cannot serve routes, because its proxy's connections to tasks fail",
-            why=await _firewall_cause(IPV4, Hook.OUTPUT, Hook.INPUT),
+            why=await _firewall_cause(IPV4, [Hook.OUTPUT, Hook.INPUT], is_marked=True),
             advice=f"allow that host to connect to {cidr(UPLINK_POOLS[IPV4])}, the addresses of its own networks",
             command="orch node firewall",
         )
@@ -244,7 +246,7 @@ async def egress_findings(failed: Sequence[str], *, reaches_other_nodes: bool | 
         NodeFinding(
             subject=EGRESS,
             what=what,
-            why=await _firewall_cause(family, Hook.FORWARD),
+            why=await _firewall_cause(family, [Hook.FORWARD], is_marked=True),
             advice=f"let that host forward packets from {cidr(UPLINK_POOLS[family])}, and their replies",
             command="orch node firewall",
         )

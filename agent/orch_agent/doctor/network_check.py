@@ -53,6 +53,8 @@ class NodeView:
     ports: Callable[[], list[IncomingPort]]
     #: Returns the UID with which HAProxy connects to tasks, or 0 if it has no tasks to connect to.
     haproxy_user_id: Callable[[], int]
+    #: Returns whether the administrator has agreed to let the other nodes through the host's firewall.
+    admits_nodes: Callable[[], bool]
 
 
 @dataclass(slots=True)
@@ -293,7 +295,12 @@ class NetworkDoctor:
             await host_probes.egress_findings(check.failed_egress, reaches_other_nodes=reaches_other_nodes)
         )
         if not all(each.overlay_small and not each.encrypted_overlay_fails for each in result.probes):
-            chains = await asyncio.to_thread(host_probes.chains_that_drop, self._family, Hook.INPUT, Hook.OUTPUT)
+            chains = await asyncio.to_thread(
+                host_probes.chains_that_drop,
+                self._family,
+                [Hook.INPUT, Hook.OUTPUT],
+                is_marked=self._node.admits_nodes(),
+            )
             result.dropping_chains.extend(chains[:_MAX_CHAINS])
         return result
 

@@ -69,6 +69,11 @@ class OpeningsMonitor:
         #: The last request that the network process has accepted, with `PacketLink.disconnects` at that time.
         self._admitted: tuple[JsonObject, int] | None = None
 
+    @property
+    def admits_nodes(self) -> bool:
+        """Whether the administrator has agreed to open the cluster ports to the other nodes."""
+        return NODES in self._openings.record.agreed
+
     def assignments_changed(self) -> None:
         """Schedules an update, because the nodes or the published ports may have changed."""
         self._has_new_nodes.set()
@@ -108,7 +113,7 @@ class OpeningsMonitor:
             "addresses": sorted(self._addresses()),
             "tcp_ports": sorted({manager.port for manager in managers}),
             "udp_ports": list(data_path_ports(self._assigned().data_path_port)),
-            "admit": NODES in self._openings.record.agreed,
+            "admit": self.admits_nodes,
         }
         sending = (request, self._link.disconnects)
         if sending != self._admitted:

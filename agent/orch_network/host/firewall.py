@@ -8,12 +8,16 @@ Source: linux/netfilter/nf_tables.h and nf_tables_compat.h.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from orch_network import limits
 from orch_network.addresses import Family
 from orch_network.host.forwarding import legacy_tables
 from orch_network.kernel.netlink import parse_attributes
 from orch_network.kernel.nftables import FAMILY_NAMES, Expression, Hook, ListedChain, Nftables
+
+#: The comment by which orch recognises its rule. Keep this text: hosts save the rule, and deploy/uninstall.sh finds it.
+RULE_COMMENT: Final = "accept what orch has marked"
 
 # The netlink attribute numbers of nftables expressions, and some of the attributes' values.
 _IMMEDIATE_DATA = 2
@@ -62,11 +66,12 @@ def default_drop_chains(nftables: Nftables, hooks: Sequence[Hook]) -> list[Liste
     return [listed for listed in _other_base_chains(nftables, hooks) if _drops(nftables, listed, _catch_all_rules)]
 
 
-def dropping_chains(nftables: Nftables, hook: Hook) -> list[str]:
+def dropping_chains(nftables: Nftables, hook: Hook, *, is_marked: bool = False) -> list[str]:
     """Describes other programs' chains that may drop or reject packets, as in "chain INPUT of table ip filter".
 
     The chains are those that packets of the family of ``nftables`` pass on their way through ``hook``, so they include
     prerouting and postrouting chains. The result only names suspects after a probe has failed.
+    If the packets have orch's mark, as ``is_marked`` says, a chain that begins by accepting them is not a suspect.
 
     Raises:
         KernelError: The host's rules could not be read.
@@ -74,7 +79,7 @@ def dropping_chains(nftables: Nftables, hook: Hook) -> list[str]:
     found = [
         f"chain {listed.chain.name} of table {FAMILY_NAMES[listed.family]} {listed.table}"
         for listed in _other_base_chains(nftables, _PATHS.get(hook, [hook]))
-        if _drops(nftables, listed, list)
+        if _drops(nftables, listed, list) and not (is_marked and nftables.starts_with(listed, RULE_COMMENT))
     ]
     if has_legacy_filter(nftables.family):
         found.append("table filter of legacy iptables")

@@ -19,13 +19,11 @@ from orch_network.datapath.rules.marks import NO_MARKS, marks_ruleset
 from orch_network.datapath.rules.sets import NODE_CLUSTER_PORTS, NODE_NODES, port_words
 from orch_network.datapath.tables import repair_elements, repair_ruleset
 from orch_network.fields import Value, read
-from orch_network.host.firewall import filters_incoming
+from orch_network.host.firewall import RULE_COMMENT, filters_incoming
 from orch_network.kernel import accept_rule
 from orch_network.kernel.nftables import NFPROTO_INET, Hook, ListedChain, Nftables, NftBatch
 from orch_network.store import DesiredStateStore
 
-#: The comment by which orch recognises its rule. Keep this text: hosts save the rule, and deploy/uninstall.sh finds it.
-RULE_COMMENT: Final = "accept what orch has marked"
 _TABLE: Final = "filter"
 _HOOKS: Final = (Hook.INPUT, Hook.FORWARD, Hook.OUTPUT)
 _TRIES: Final = 5

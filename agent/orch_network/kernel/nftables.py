@@ -396,10 +396,17 @@ class Nftables:
 
         The whole rule is searched, because iptables stores a comment in a match rather than in the rule's user data.
         """
-        query = _body(listed.family, _chain_selector(listed))
-        bodies = self.netlink.dump(Request(f"list rules of chain {listed.chain.name}", _GETRULE, 0, query))
         encoded = comment.encode() + b"\0"
+        bodies = self._encoded_rules(listed)
         return [parse_attributes(body, _MESSAGE_HEADER)[_RULE_HANDLE] for body in bodies if encoded in body]
+
+    def starts_with(self, listed: ListedChain, comment: str) -> bool:
+        """Returns whether the first rule of a chain has this comment, which is searched as in `find_rules`."""
+        return any(comment.encode() + b"\0" in body for body in self._encoded_rules(listed)[:1])
+
+    def _encoded_rules(self, listed: ListedChain) -> list[bytes]:
+        query = _body(listed.family, _chain_selector(listed))
+        return self.netlink.dump(Request(f"list rules of chain {listed.chain.name}", _GETRULE, 0, query))
 
     def rule_comments(self, table: str) -> dict[str, list[str]]:
         """Returns the comments of a table's rules, as a list in rule order for each chain name.

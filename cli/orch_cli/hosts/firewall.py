@@ -86,7 +86,7 @@ async def open_agreed(daemon: orch.Daemon, keys: Collection[str]) -> None:
     if any(each.key in keys and not each.is_open for each in report.openings):
         note("warning: a rule of the firewall keeps a port closed; see: orch node firewall")
     elif report.ran:
-        note("The ports are open. `orch node firewall` shows them.")
+        note("These ports are now open. `orch node firewall` shows them.")
 
 
 async def offer_on_manager(host: str, *, yes: bool) -> None:

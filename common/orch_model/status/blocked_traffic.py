@@ -75,7 +75,7 @@ def traffic_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
         names = sorted(map(snapshot.node_name, each.node_ids), key=natural_key)
         advice = sentence(each.advice) if each.advice else ""
         if each.command:
-            advice = f"{advice} Run the command on {' and '.join(names)}.".lstrip()
+            advice = f"{advice} Run the command on {', '.join(names)}.".lstrip()
         problem = ClusterProblem(
             each.key,
             Severity.CRITICAL if is_outage else Severity.WARNING,

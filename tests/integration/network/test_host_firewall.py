@@ -13,8 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from orch_network import protocol
-from orch_network.host.firewall import dropping_chains, filters_incoming
-from orch_network.host.firewall_access import RULE_COMMENT
+from orch_network.host.firewall import RULE_COMMENT, dropping_chains, filters_incoming
 from orch_network.kernel.nftables import Hook, Nftables
 from orch_network.limits import FIREWALL_MARK
 from orch_network.protocol import PublishedPort, Task, TaskAddress

@@ -33,6 +33,7 @@ class NodeNetwork:
         link: the connection to the network process.
         in_use: lists the tasks that are attached to networks.
         assigned: returns the node's assignments.
+        admits_nodes: returns whether the host's firewall has been opened for the other nodes.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class NodeNetwork:
         *,
         in_use: InUse,
         assigned: Callable[[], AssignedObjects],
+        admits_nodes: Callable[[], bool],
     ) -> None:
         self.link = link
         self._forwarding = options.forwarding
@@ -84,6 +86,7 @@ class NodeNetwork:
                 self.sync.published(), assigned().services, serves_routes=self.ingress.is_serving
             ),
             haproxy_user_id=lambda: routes.haproxy_user_id if any(routes.addresses.values()) else 0,
+            admits_nodes=admits_nodes,
         )
         self.doctor: NetworkDoctor = NetworkDoctor(link, node, options.namespaces_dir)
 

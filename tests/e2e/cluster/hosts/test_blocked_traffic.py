@@ -125,3 +125,18 @@ def test_a_host_that_denies_outgoing_connections_does_not_blame_its_peers(pair: 
         assert findings(pair) == {}
     finally:
         pair.run_on(2, "nft", "delete table ip filter")
+
+
+def test_a_firewall_that_admits_the_nodes_is_not_blamed_for_one_in_front_of_it(pair: Playground) -> None:
+    """Once orch has opened the host's firewall, the advice for a blocked overlay is about the provider's firewall."""
+    chain = f"type {INPUT}; policy drop; ct state established accept; iif lo accept; meta l4proto tcp accept"
+    pair.run_on(1, "nft", f"table ip filter {{ chain INPUT {{ {chain}; }}; }}")
+    try:
+        pair.orch("node", "firewall", "--allow-nodes")
+        wait_for(lambda: not findings(pair), "the host's firewall to admit the other node")
+        with rule(pair, "filter hook ingress device eth0 priority 0", "udp dport 4789 drop"):
+            found = json.dumps(findings(pair))
+    finally:
+        pair.run_on(1, "nft", "delete table ip filter")
+    assert "provider's firewall" in found
+    assert "--apply" not in found

@@ -192,6 +192,8 @@ def test_a_published_port_is_open_only_for_its_stack(
         assert "orch: " not in host.shell(listing).stdout
 
         assert "Ran:" in host.shell("orch node firewall --apply").stdout
+        if listing.startswith("ufw"):  # as an administrator would copy it from a deploy's warning
+            host.shell("ufw route allow out on orn-+ to any port 81 proto tcp comment 'orch: shop_web 81/tcp'")
         (function,) = re.findall(r"(?ms)^close_firewall\(\).*?^}", UNINSTALL.read_text())
         script = f"state={host.node.state_dir}; {function}; close_firewall; close_firewall"
         assert not host.shell(f"bash -euo pipefail -c {shlex.quote(script)}").stdout
