@@ -87,6 +87,23 @@ def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+def test_the_network_check_probes_the_encrypted_overlay(pair: Playground) -> None:
+    """With an encrypted network in the cluster, a closed WireGuard port is found, and an open one is no finding."""
+
+    def subjects() -> set[str]:
+        report = json.loads(pair.orch("doctor", "network", "--format", "json", ok=False).stdout)
+        return {each["subject"] for each in report["findings"] if not each["note"]} - {"resolver"}
+
+    pair.deploy("safe", STACK)
+    assert subjects() == set()
+    pair.run_on(2, "nft", "table ip fault { chain in { type filter hook input priority 0; udp dport 4790 drop; }; }")
+    assert subjects() == {"encryption"}
+    pair.run_on(2, "nft", "delete table ip fault")
+    wait_for(lambda: not subjects(), "the encrypted overlay to work again", 60)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
 def test_routes_work_on_an_encrypted_network(pair: Playground) -> None:
     """A request stays encrypted between the proxy and a task on another node."""
     web = service("safe.example.com") | {"deploy": {"placement": {"constraints": ["node.hostname == node-2"]}}}
