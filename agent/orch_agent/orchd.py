@@ -11,6 +11,7 @@ import contextlib
 import gc
 import os
 import resource
+import shlex
 import signal
 import sys
 from collections.abc import Sequence
@@ -433,7 +434,7 @@ class Orchd:
         """Returns the command that another node runs to join the cluster, or an empty string in rootless mode."""
         if self._options.is_rootless:
             return ""
-        return f"orch cluster join --token {token} {membership.advertise_address}"
+        return f"orch cluster join --token {token} {shlex.quote(membership.advertise_address)}"
 
     async def _follow_address_until_stopped(self) -> None:
         """Watches the host's IP addresses until the daemon is asked to stop.

@@ -6,6 +6,7 @@ import argparse
 from typing import Final
 
 import orch
+from orch_cli.connection import print_notice
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.hosts.firewall import apply_command, closed_openings, opening_lines, remote_firewall
@@ -41,7 +42,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         async with root_shell(arguments.destination) as shell:
             report = await remote_firewall(shell, action)
     else:
-        async with orch.connect_daemon(arguments.host) as daemon:
+        async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
             report = await _call(daemon, action)
     if arguments.format == "json":
         print_json(report)

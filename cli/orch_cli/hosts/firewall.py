@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from google.protobuf import json_format
 
 import orch
+from orch_cli.connection import print_notice
 from orch_cli.errors import CliError, note
 from orch_cli.hosts.facts import ORCH
 from orch_cli.hosts.shell import RootShell
@@ -95,7 +96,7 @@ async def offer_on_manager(host: str, *, yes: bool) -> None:
     Nothing happens if the client connects with a certificate, because only ssh and the local socket reach a daemon.
     """
     try:
-        async with orch.connect_daemon(host) as daemon:
+        async with orch.connect_daemon(host, on_notice=print_notice) as daemon:
             report = await daemon.firewall()
             closed = closed_openings(report, (NODES, JOIN))
             if not closed:

@@ -47,7 +47,7 @@ EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
     orch.Outcome.UNREACHABLE: EXIT_UNREACHABLE,
 }
 UNREACHABLE_ADVICE: Final = "`orch node ls` shows the nodes; one that reconnects stops the tasks that it should not run"
-#: The time until ports are probed again while routes are not ready. It doubles with each probe.
+#: The time until ports are probed while routes are not ready. It doubles with each probe.
 _FIRST_PROBE_PAUSE_S: Final = 2.0
 _REPORTED_CRASHES: Final = 10
 _LOG_LINES: Final = 50  # Enough to reach the error message above a Node.js stack trace and its list of modules.
@@ -308,24 +308,15 @@ async def _wait_and_probe(
     """Waits for the routes of the services that `where` selects, and meanwhile warns of blocked traffic.
 
     A closed port 80 must be named early, because it keeps a certificate from ever arriving. However, a node can only
-    probe that port once its proxy runs, so the probe is repeated during and after a wait.
+    probe that port once its proxy runs, so the probe comes after a first pause, and is repeated until the wait ends.
     """
-    has_waited = False
-
-    def on_progress(report: orch.RouteReport, waited_s: float) -> None:
-        nonlocal has_waited
-        has_waited = True
-        show(report, waited_s)
-
     warnings = BlockedTrafficWarnings(cluster, **where)
-    waiting = asyncio.create_task(cluster.routes.wait(timeout_s=timeout_s, on_progress=on_progress, **where))
+    waiting = asyncio.create_task(cluster.routes.wait(timeout_s=timeout_s, on_progress=show, **where))
     try:
-        await warnings.check()
         pause_s = _FIRST_PROBE_PAUSE_S
         while True:
             finished, _ = await asyncio.wait([waiting], timeout=pause_s)
-            if has_waited:
-                await warnings.check()
+            await warnings.check()
             if finished:
                 return waiting.result()
             pause_s *= 2

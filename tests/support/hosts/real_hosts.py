@@ -69,6 +69,7 @@ class Host:
             print(f"{self.node.hostname}# {script}\n{result.stdout}{result.stderr}", end="")
         assert not ok or result.status == 0, f"{script} on {self.node.hostname}: {result}"
         assert "Traceback" not in result.stderr, result.stderr
+        assert "client.notice" not in result.stderr, "a notice must be printed as a sentence"
         return result
 
     def enable_ufw(self) -> None:
@@ -111,7 +112,7 @@ class Host:
         self.shell(f"tar -cC {programs.parent} . | docker import - test:1")
 
     def rules(self) -> list[str]:
-        """Returns the host's iptables rules and policies of both IP versions, without their counters."""
+        """Returns the host's iptables rules and policies of both IP versions."""
         saved = self.shell("iptables -S; ip6tables -S", quiet=True)
         assert not saved.stderr, "iptables must understand all the rules in its tables"
         return saved.stdout.splitlines()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -12,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from orch_playground import daemon, record
+from orch_playground.layout import NodeLayout
 from support.cluster.playground_driver import Playground, Result, unique_subnet, wait_for
 from support.cluster.shared_playgrounds import build_test_image
 from support.cluster.talk import tasks_by_node
@@ -19,6 +21,7 @@ from support.hosts import outside
 from support.hosts.outside import OutsideHost, fetch, outside_host, url
 from support.hosts.real_hosts import Host, real_hosts
 from support.network import netlab
+from support.process_state import in_child
 
 PAGE = "hello from orch"
 PUBLISHED_PORT = 8080
@@ -61,13 +64,11 @@ class RentedServers:
         ip = "ip -4 address flush dev eth0; ip address add {}/64 dev eth0 nodad"
         self.outside.address = "fd85::100"
         netlab.tool(str(self.outside.layout.namespace_path), "sh", "-ec", ip.format(self.outside.address))
-        options = replace(record.load(self.playground.name), show_metrics=False)
         for host in self.hosts:
             host.address = f"fd85::{host.node.number}"
             host.shell(f"{ip.format(host.address)}; ip -6 route add default via {self.outside.address}")
             self.playground.kill("orchd", host.node.number)
-            identity = daemon.start(options, replace(host.node, address=""))  # type: ignore[arg-type]
-            asyncio.run(daemon.wait_until_responsive(host.node, identity))
+            _start_orchd_without_address(self.playground.name, host.node)
 
     # ---- what the user does ----------------------------------------------------------------------
 
@@ -144,6 +145,14 @@ class RentedServers:
                     host.shell("nft list ruleset", quiet=True).stdout
                 )
             raise
+
+
+@in_child
+def _start_orchd_without_address(playground_name: str, node: NodeLayout) -> None:
+    options = replace(record.load(playground_name), show_metrics=False)
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # orchd outlives this process
+        identity = daemon.start(options, replace(node, address=""))  # type: ignore[arg-type]
+    asyncio.run(daemon.wait_until_responsive(node, identity))
 
 
 def _printed(command: re.Pattern[str], result: Result) -> str:

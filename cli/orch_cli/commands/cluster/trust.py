@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 from typing import Final
 
@@ -44,7 +45,7 @@ async def _run_token(arguments: argparse.Namespace) -> int:
         return EXIT_OK
     if arguments.rotate:
         print(f"The old {arguments.role} token is no longer valid. Nodes that have joined are not affected.\n")
-    address = response.manager_addresses[0] if response.manager_addresses else "HOST:2377"
+    address = shlex.quote(response.manager_addresses[0]) if response.manager_addresses else "HOST:2377"
     print(f"To add a {arguments.role}, run this command on it:\n\n    orch cluster join --token {token} {address}\n")
     return EXIT_OK
 

@@ -73,7 +73,7 @@ def test_docker_and_ufw(tmp_path: Path, busybox: str) -> None:
 
         # The cluster's ports are open to a node that joins later, and only to nodes.
         assert not servers.outside.can_connect(first.address, defaults.MANAGER_PORT)
-        servers.join(third)
+        assert "firewall" not in servers.join(third).stderr
         servers.check_traffic()
         check_docker(servers, [third])
 

@@ -130,7 +130,7 @@ def test_ipv6_only(tmp_path: Path, busybox: str, firewall: str) -> None:
                 host.enable_ufw()
             set_up_behind_firewalls(servers)
         else:
-            servers.init()
+            assert "'[fd85::1]:2377'" in servers.init().stdout, "without quotes, zsh takes the address for a pattern"
             servers.join(servers.hosts[1])
             assert servers.deploy().status == 0
             servers.check_traffic()
