@@ -2,6 +2,7 @@
 # Unpacks iptables, ufw, firewalld and Docker into the test cache, for tests/support/hosts. Needs root.
 # Nothing is installed, so no firewall starts on this machine. --long adds Debian 13's firewalls.
 set -euo pipefail
+export PATH="$PATH:/usr/sbin:/sbin"
 scripts=$(realpath "$(dirname "$0")")
 # shellcheck source=tests/scripts/debian-13.sh
 . "$scripts/debian-13.sh"
@@ -31,7 +32,9 @@ unpack() {
   local docker=() apt=(apt-get -qq)
   command -v runc >/dev/null || docker+=(runc)
   [ -n "$("$scripts/install-dockerd.sh")" ] || command -v dockerd >/dev/null || docker+=(docker.io)
-  "${apt[@]}" update && unpack_with_dependencies "${firewalls[@]}" "${docker[@]}"
+  "${apt[@]}" update && unpack_with_dependencies "${firewalls[@]}" "${docker[@]}" || return
+  # Without bytecode, each call of ufw or firewall-cmd takes several times as long as on a real host.
+  /usr/bin/python3 -m compileall -qq root/usr/lib/python3
 }
 prefix=/var/cache/orch-tests/firewalls
 if [ ! -d "$prefix" ]; then
@@ -47,6 +50,7 @@ fi
 
 # Debian 13's packages with all their dependencies, down to Python and the C library.
 unpack() {
-  use_debian_13 && unpack_with_dependencies "${firewalls[@]}" nftables
+  use_debian_13 && unpack_with_dependencies "${firewalls[@]}" nftables || return
+  chroot root /usr/bin/python3 -m compileall -qq /usr/lib
 }
 install_once /var/cache/orch-tests/firewalls-debian-13 firewalls usr/sbin/modprobe --version || true
