@@ -77,7 +77,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Every part of tests/long.sh except guest, which builds its kernel from Debian's sources.
+        # Every part of tests/long.sh except guest and arm64, which build their machines from Debian's packages.
         part:
           [unit, simulation, fuzz, node, gateway, web, docs, cluster, releases, routes, volumes, hosts, outages, load,
            etcd, versions, faults, soak]

@@ -84,7 +84,7 @@ def call_timeout_s(call: NodeCall) -> float:
     """Returns how long to wait for a node's response. Calls that scan its disk or probe its network get more time."""
     if call.usage.wait_ms:
         return call.usage.wait_ms / 1000
-    if call.network_examine.step in (EXAMINATION_STEP_OPEN, EXAMINATION_STEP_PROBE):
+    if call.HasField("ports_probe") or call.network_examine.step in (EXAMINATION_STEP_OPEN, EXAMINATION_STEP_PROBE):
         return defaults.NETWORK_CHECK_STEP_TIMEOUT_MS / 1000
     scans_disk = call.WhichOneof("call") in _DISK_CALLS or call.volume_list.sizes
     timeout_ms = defaults.DISK_CALL_TIMEOUT_MS if scans_disk else defaults.NODE_CALL_TIMEOUT_MS

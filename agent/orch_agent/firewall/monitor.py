@@ -28,7 +28,7 @@ from orch_proto.dispatcher_pb2 import ServiceEndpoints
 from orch_rpc.addresses import parse_address
 from orch_support import loggers
 from orch_support.cancellation import TaskGroup
-from orch_support.waiting import until_tick_s
+from orch_support.waiting import until_tick_s, wait_for_event
 
 log = loggers.get("firewall")
 _INTERVAL_S: Final = defaults.NODE_CHECK_INTERVAL_MS / 1000
@@ -65,6 +65,8 @@ class OpeningsMonitor:
         self._assigned = assigned
         self._published = published
         self._has_new_nodes = asyncio.Event()
+        #: Wakes `_follow_firewall`, because a joining host may be waiting for its rules in firewalld.
+        self._has_admitted_nodes = asyncio.Event()
         self._has_failed = False
         #: The last request that the network process has accepted, with `PacketLink.disconnects` at that time.
         self._admitted: tuple[JsonObject, int] | None = None
@@ -121,6 +123,7 @@ class OpeningsMonitor:
             with suppress(LinkLost):
                 await self._link.call(protocol.OP_NODES_ADMIT, request)
                 self._admitted = sending
+                self._has_admitted_nodes.set()
 
     async def _follow_firewall(self) -> None:
         """Maintains the rules whenever the node's facts or the host's ruleset have changed."""
@@ -133,14 +136,15 @@ class OpeningsMonitor:
                     self._has_new_nodes.set()
                 facts = self._facts()
                 agreed = self._openings.record.agreed
-                # Nothing announces that a failed command may work now, or that legacy iptables has lost a rule.
-                must_poll = self._has_failed or (agreed and any(map(has_legacy_filter, (IPV4, IPV6))))
+                # Nothing announces that a failed command may work now, or that legacy iptables has changed.
+                must_poll = self._has_failed or any(map(has_legacy_filter, (IPV4, IPV6)))
                 period = loop.time() // (defaults.FIREWALL_RECHECK_MS / 1000) if must_poll else 0
                 state = (facts, changes, self._link.disconnects, agreed, period)
                 if state != maintained:
                     maintained = state
                     await self._maintain(facts)
-            await asyncio.sleep(until_tick_s(_INTERVAL_S))
+            await wait_for_event(self._has_admitted_nodes, until_tick_s(_INTERVAL_S))
+            self._has_admitted_nodes.clear()
 
     async def _maintain(self, facts: FirewallFacts) -> None:
         self._has_failed = True

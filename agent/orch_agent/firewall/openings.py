@@ -25,8 +25,6 @@ from orch_support import loggers
 log = loggers.get("firewall")
 #: A thread keeps running after its asyncio task was cancelled, so it can overlap with a thread of the next agent.
 _CHANGING: Final = threading.Lock()
-#: The rules that let tasks pass firewalld. In other firewalls, the rule for the mark does that, also without consent.
-_WITHOUT_CONSENT: Final = frozenset(Firewalld("firewalld", {}, accepts_mark=False).task_rules())
 _ALLOW_NODES: Final = "orch node firewall --allow-nodes"
 #: An address that is reserved for documentation (RFC 5737).
 _EXAMPLE_CLIENT: Final = "203.0.113.7"
@@ -131,7 +129,7 @@ class HostOpenings:
             record.agreed.clear()
             try:
                 for recorded in record.rules[::-1]:
-                    if not (keeps_tasks and self._is_automatic and recorded.rule in _WITHOUT_CONSENT):
+                    if not (keeps_tasks and self._is_automatic and _needs_no_consent(recorded.key, recorded.rule)):
                         changes.remove(recorded)
             except FirewallCommandFailed as error:
                 left = [each.rule.remove for each in reversed(record.rules) if each.is_ours]
@@ -158,7 +156,7 @@ class HostOpenings:
             saved = {(each.key, each.rule) for each in record.rules if each.rule.is_saved}
             for need in node_needs(facts, firewalls):
                 for rule in need.rules:
-                    is_allowed = need.key in record.agreed or rule in _WITHOUT_CONSENT
+                    is_allowed = need.key in record.agreed or _needs_no_consent(need.key, rule)
                     if is_allowed and (need.key, rule) not in saved:
                         changes.add(need, rule)
 
@@ -230,6 +228,14 @@ class HostOpenings:
         if facts.is_manager and (rules := rules_for([client], firewalls)):
             commands = "".join(f"\n    sudo {rule.add}" for rule in rules)
             yield f"A client that connects with a certificate instead of ssh:// needs a rule for its address:{commands}"
+
+
+def _needs_no_consent(key: str, rule: Rule) -> bool:
+    """Returns whether a rule lets tasks pass firewalld or legacy iptables, as the rule for the mark does elsewhere.
+
+    An nftables table that is not named ``filter`` may be a VPN's kill switch, so orch asks before it changes that.
+    """
+    return key == TASKS and not rule.add.startswith("nft ")
 
 
 def _failure(what: str, error: FirewallCommandFailed, commands: Sequence[str]) -> FailedPrecondition:

@@ -114,6 +114,8 @@ class _Addition:
         self.node_ids: list[str] = []
         #: The firewalls that were closed in the first round, by ssh destination.
         self._firewalls: dict[str, HostFirewallResponse] = {}
+        #: The ssh destinations whose firewall this command has opened.
+        self._opened: set[str] = set()
 
     async def add_all(self, shells: list[RootShell], *, yes: bool) -> list[str]:
         """Adds hosts in parallel, and returns the names of those that are ready.
@@ -134,6 +136,7 @@ class _Addition:
         firewall = self._firewalls[shell.name]
         if agrees(firewall, closed_openings(firewall), shell.name, apply_command(shell.name), yes=yes):
             await remote_firewall(shell, "--apply")
+            self._opened.add(shell.name)
             report(shell, "opened the firewall")
 
     async def add(self, shell: RootShell) -> None:
@@ -211,6 +214,8 @@ class _Addition:
             await shell.run(script, "join the cluster")
         except CliError as error:
             if not (await read_facts(shell)).daemon.node_id:
+                if shell.name in self._opened:  # a refusal changes nothing
+                    await remote_firewall(shell, "--remove")
                 raise
             # The command failed, but the host has joined, and its daemon continues in the background.
             report(shell, f"waiting: {error.why}")

@@ -248,6 +248,8 @@ def test_the_commands_are_complete_where_the_mark_is_not_accepted(
         host.shell("orch cluster init")
         join(worker, host, "worker")
         host.shell(rules)
+        if "legacy" in listing:
+            wait_for(lambda: "replies to tasks" in host.shell(listing).stdout, "tasks to be let out without consent")
         before = host.shell(listing).stdout
         host.shell("orch node firewall --apply; orch node firewall --remove")
         assert host.shell(listing).stdout == before
