@@ -30,7 +30,9 @@ from orch_network.addresses import IPV4, IPV6, Family, format_address
 from orch_network.datapath.rules.ruleset import cidr
 from orch_network.datapath.uplink import UPLINK_POOLS, Uplink
 from orch_network.host.firewall import dropping_chains
+from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.nftables import Hook, Nftables
+from orch_network.kernel.rtnetlink import outgoing_link
 from orch_proto.node_pb2 import NodeFinding
 
 #: The kernel repeats a lost SYN after one second, so this allows for two.
@@ -39,6 +41,8 @@ _TIMEOUT_S: Final = 1.5
 _PORTS_PER_SERVICE: Final = 4
 _MAX_PORTS: Final = {"tcp": 64, "udp": 3}
 _APPLY: Final = "orch node firewall --apply"
+#: Stands for the internet in a route lookup. The address is reserved for documentation (RFC 5737).
+_DISTANT_HOST: Final = socket.inet_aton("203.0.113.1")
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,10 +171,7 @@ async def probe_router(router: Path, haproxy_user_id: int) -> list[NodeFinding]:
     """
 
     def listen() -> socket.socket:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            sock.connect((probe_host.ADDRESSES[IPV4], PORT))  # sends nothing, but selects an address of the uplink
-            uplink = Uplink.with_address(socket.inet_aton(sock.getsockname()[0]))
-        return socket.create_server((format_address(uplink.route_address(IPV4)), PORT))
+        return socket.create_server((format_address(_own_uplink().route_address(IPV4)), PORT))
 
     def connect(target: Target) -> Answer:
         create_files_as(haproxy_user_id)  # Firewall rules for a user match the owner of the socket.
@@ -192,7 +193,33 @@ async def probe_router(router: Path, haproxy_user_id: int) -> list[NodeFinding]:
     ]
 
 
+def _own_uplink() -> Uplink:
+    """Returns the uplink of the router in whose network namespace the thread is."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.connect((probe_host.ADDRESSES[IPV4], PORT))  # sends nothing, but selects an address of the uplink
+        return Uplink.with_address(socket.inet_aton(sock.getsockname()[0]))
+
+
 # ---- out of tasks ----------------------------------------------------------------------------------------------------
+
+
+async def default_route_findings(router: Path) -> list[NodeFinding]:
+    """Returns a finding if the host has an IPv4 route to the internet for its own packets, but none for its tasks'.
+
+    No probe may leave the cluster's hosts, so none uses the default route. Instead, this looks the route up.
+    """
+    sender = (await run_inside(router, _own_uplink)).router_address(IPV4)
+    with closing(NetlinkSocket(NETLINK_ROUTE)) as link:
+        if not outgoing_link(link, _DISTANT_HOST) or outgoing_link(link, _DISTANT_HOST, sender=sender):
+            return []
+    return [
+        NodeFinding(
+            subject="egress",
+            what="has no route to the internet for its tasks",
+            why="the host routes only its own packets there: a routing rule, such as a VPN's, or net.ipv4.ip_forward=0",
+            advice=f"see `ip rule` on that host, and let it route the packets from {cidr(UPLINK_POOLS[IPV4])}",
+        )
+    ]
 
 
 async def probe_egress(task: Path, outside: Path, families: Iterable[Family]) -> list[str]:

@@ -293,6 +293,7 @@ class NetworkDoctor:
         result.findings.extend(local_checks.check_mtus(self._node.assigned(), local_node, narrowest, largest))
         result.findings.extend(
             await host_probes.egress_findings(check.failed_egress, reaches_other_nodes=reaches_other_nodes)
+            or await host_probes.default_route_findings(check.network.router)
         )
         if not all(each.overlay_small and not each.encrypted_overlay_fails for each in result.probes):
             chains = await asyncio.to_thread(

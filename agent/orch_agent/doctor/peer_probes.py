@@ -56,7 +56,7 @@ async def probe_overlay(network: TemporaryNetwork, peers: Sequence[Peer], overhe
         largest[address] = min(carried, network.mtu) if carried > SMALL_BYTES else network.mtu
     sent = [Packet(address, size) for address in largest for size in (SMALL_BYTES, largest[address])]
     replies = await run_inside(network.task, partial(probe_packets.echo, sent, PORT, _TIMEOUT_S))
-    full = {packet.address for packet in replies if packet.size_bytes == largest[packet.address]}
+    full = {address: size for address, size in largest.items() if Packet(address, size) in replies}
     streamed = await run_inside(network.task, partial(probe_packets.streams, full, PORT, _TIMEOUT_S))
     for address, result in results.items():
         result.overlay_small = any(packet.address == address for packet in replies)

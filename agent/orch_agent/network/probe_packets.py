@@ -14,7 +14,7 @@ import socket
 import struct
 import time
 import zlib
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import compress
@@ -26,7 +26,7 @@ _INTERVAL_S: Final = 0.2
 _TRIES: Final = 5
 _IP_MTU_DISCOVER, _PROBE_MTU = 10, 3  # linux/in.h: do not fragment, and ignore the cached path MTU
 _IPV6_MTU_DISCOVER, _IPV6_DONTFRAG = 23, 62  # linux/in6.h
-_IP_HEADER, _ICMP_HEADER, _UDP_HEADER = 20, 8, 8
+_IP_HEADER, _ICMP_HEADER, _UDP_HEADER, _TCP_HEADER = 20, 8, 8, 20
 _ECHO: Final = struct.Struct(">BBHHH")
 _KEY: Final = struct.Struct(">8sH")
 #: Common MTUs to try if the largest size fails: tunnels, PPPoE and jumbo frames.
@@ -40,6 +40,8 @@ _STEPS: Final = 16
 SMALL_BYTES: Final = 96
 STREAM_BYTES: Final = 64 * 1024
 _MAX_CONCURRENT_STREAMS: Final = 64
+#: The largest TCP segment size that the kernel lets a socket ask for.
+_MAX_MSS: Final = 32_767
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,18 +218,24 @@ def echo(packets: Collection[Packet], port: int, timeout_s: float) -> set[Packet
         return _exchange(sock, packets, write, read, math.ceil(timeout_s / _INTERVAL_S))
 
 
-def streams(addresses: Collection[str], port: int, timeout_s: float) -> set[str]:
-    """Tests TCP by sending ``STREAM_BYTES`` to a port, and returns the addresses that reply with the right checksum."""
-    if not addresses:
+def streams(mtus: Mapping[str, int], port: int, timeout_s: float) -> set[str]:
+    """Tests TCP by sending ``STREAM_BYTES`` to a port, and returns the addresses that reply with the right checksum.
+
+    ``mtus`` has the IPv4 addresses to test, each with the size of the largest packet to send to it.
+    """
+    if not mtus:
         return set()
-    with ThreadPoolExecutor(min(len(addresses), _MAX_CONCURRENT_STREAMS)) as threads:
-        return set(compress(addresses, threads.map(lambda address: _stream(address, port, timeout_s), addresses)))
+    with ThreadPoolExecutor(min(len(mtus), _MAX_CONCURRENT_STREAMS)) as threads:
+        return set(compress(mtus, threads.map(lambda address: _stream(address, mtus[address], port, timeout_s), mtus)))
 
 
-def _stream(address: str, port: int, timeout_s: float) -> bool:
+def _stream(address: str, mtu: int, port: int, timeout_s: float) -> bool:
     data = os.urandom(STREAM_BYTES)
     try:
-        with socket.create_connection((address, port), timeout_s) as connection:
+        with socket.socket() as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, min(mtu - _IP_HEADER - _TCP_HEADER, _MAX_MSS))
+            connection.settimeout(timeout_s)
+            connection.connect((address, port))
             connection.sendall(data)
             return connection.recv(4, socket.MSG_WAITALL) == zlib.crc32(data).to_bytes(4, "big")
     except OSError:

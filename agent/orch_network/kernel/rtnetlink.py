@@ -45,7 +45,7 @@ IFA_ADDRESS, IFA_LOCAL = 1, 2
 #: The address flag that skips duplicate address detection, which would block an IPv6 address for a second. orch's
 #: addresses are known to be unique.
 IFA_F_NODAD = 0x02
-RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 7, 15
+RTA_DST, RTA_SRC, RTA_IIF, RTA_OIF, RTA_GATEWAY, RTA_PREFSRC, RTA_TABLE = 1, 2, 3, 4, 5, 7, 15
 RT_TABLE_MAIN, RT_TABLE_LOCAL = 254, 255
 RTN_UNICAST, RTN_LOCAL, RTN_UNREACHABLE = 1, 2, 7
 _LONGEST_DEFAULT_PREFIX = 3
@@ -340,13 +340,16 @@ def list_routes(family: Family = IPV4) -> Request:
     return Request("list routes", RTM_GETROUTE, 0, _ROUTE.pack(family.number, 0, 0, 0, 0, 0, 0, 0, 0))
 
 
-def outgoing_link(link: NetlinkSocket, address: bytes) -> int:
+def outgoing_link(link: NetlinkSocket, address: bytes, *, sender: bytes = b"") -> int:
     """Returns the index of the interface through which packets to an address leave, or 0 if there is no route.
 
-    This is the lookup that ``ip route get`` performs.
+    This is the lookup that ``ip route get`` performs. With ``sender``, it is for the packets that the host forwards
+    from that address, instead of the host's own.
     """
     family = family_of(address)
     body = _ROUTE.pack(family.number, family.bits, 0, 0, 0, 0, 0, 0, 0) + attribute(RTA_DST, address)
+    if sender:
+        body += attribute(RTA_SRC, sender) + attribute(RTA_IIF, _U32.pack(outgoing_link(link, sender)))
     try:
         (route,) = link.query(Request("find a route", RTM_GETROUTE, 0, body))
     except KernelError:

@@ -116,6 +116,30 @@ def test_policy_routing_does_not_divert_the_probes(pair: Playground) -> None:
         pair.run_on(1, "ip", "rule", "del", "priority", "7")
 
 
+def test_a_routing_rule_that_cuts_off_tasks_is_named(pair: Playground) -> None:
+    """A VPN's kill switch may leave the host and the local network alone, and refuse only what tasks send further."""
+    rules = ("iif lo lookup main", "lookup main suppress_prefixlength 0", "prohibit")
+    try:
+        for priority, text in enumerate(rules, 7):
+            pair.run_on(1, "ip", "rule", "add", "priority", str(priority), *text.split())
+        found = findings(pair)
+    finally:
+        pair.run_on(1, "sh", "-c", "for priority in 9 8 7; do ip rule del priority $priority; done")
+    assert found.keys() == {"egress on node-1"}
+    assert "ip rule" in json.dumps(found)
+
+
+def test_a_path_that_drops_large_packets_is_not_blamed_on_the_network_card(pair: Playground) -> None:
+    """Networks adapt to a switch whose MTU is below that of the interfaces, so their streams do not hang."""
+    # Without this limit, the rule would see many segments as one packet.
+    pair.run_on(2, "ip", "link", "set", "eth0", "gso_max_segs", "1")
+    try:
+        with rule(pair, "filter hook ingress device eth0 priority 0", "meta length > 1400 drop"):
+            assert findings(pair) == {}
+    finally:
+        pair.run_on(2, "ip", "link", "set", "eth0", "gso_max_segs", "65535")
+
+
 def test_a_host_that_denies_outgoing_connections_does_not_blame_its_peers(pair: Playground) -> None:
     """The probes of other nodes' ports pass the host's own firewall, as after `ufw default deny outgoing`."""
     chain = f"type {OUTPUT}; policy drop; ct state established accept; oif lo accept"
