@@ -26,9 +26,9 @@ _CLEAR_MARK = Rule(
 )
 _TO_CLUSTER_PORT = "meta l4proto . th dport @cluster_ports"
 _REPLY_FROM_CLUSTER_PORT = "ct direction reply meta l4proto . th sport @cluster_ports"
-#: The name prefixes of the bridges of Docker, Podman and libvirt. These programs protect the unpublished ports of their
-#: containers and virtual machines with rules in the host's firewall, which a marked packet would skip.
-_GUEST_BRIDGES = ("docker", "br-", "podman", "virbr")
+#: The name prefixes of the bridges of Docker, Podman, libvirt, LXD and Incus. These programs protect the unpublished
+#: ports of their containers and virtual machines with rules in the host's firewall, which a marked packet would skip.
+_GUEST_BRIDGES = ("docker", "br-", "podman", "virbr", "lxdbr", "incusbr")
 
 
 def marks_ruleset(family: Family, *, admits_nodes: bool, admits_clients: bool) -> Ruleset:

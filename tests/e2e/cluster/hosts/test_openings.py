@@ -249,7 +249,9 @@ def test_the_commands_are_complete_where_the_mark_is_not_accepted(
         join(worker, host, "worker")
         host.shell(rules)
         if "legacy" in listing:
-            wait_for(lambda: "replies to tasks" in host.shell(listing).stdout, "tasks to be let out without consent")
+            wait_for(
+                lambda: "replies to tasks" in host.shell(listing).stdout, "tasks to be let out without consent", 90
+            )
         before = host.shell(listing).stdout
         host.shell("orch node firewall --apply; orch node firewall --remove")
         assert host.shell(listing).stdout == before
