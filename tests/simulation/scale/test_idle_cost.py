@@ -87,9 +87,10 @@ def test_an_agents_checks_share_their_wakeups(tmp_path: Path, monkeypatch: pytes
     class Link:
         responses = disconnects = 0
 
-        async def call(self, _operation: str, timeout_s: float) -> None:
+        async def call(self, _operation: str, timeout_s: float) -> dict[str, object]:
             del timeout_s
             self.responses += 1
+            return {}
 
     async def scenario() -> None:
         timers, link, loop = Timers(), Link(), asyncio.get_running_loop()

@@ -57,6 +57,7 @@ class Machine:
         (checkout / "deploy" / "prepare-host.sh").write_text("#!/bin/sh\n")  # it needs the internet
         with contextlib.suppress(FileExistsError):
             (checkout / ".venv").symlink_to(sys.prefix)
+            (checkout / "common").symlink_to(ROOT / "common")  # the scripts run its host check
         path = [str(Path(sys.executable).parent), str(CACHE / "docker-29" / "bin"), os.environ["PATH"]]
         environment = {
             "HOME": str(home),
