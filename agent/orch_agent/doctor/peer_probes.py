@@ -22,6 +22,8 @@ from orch_rpc.addresses import parse_address
 
 #: How long to wait for another node's answer. It allows for a lost packet, a distant node or a busy orchd.
 _TIMEOUT_S: Final = 2.0
+#: The most handshakes with other nodes that the placeholder task repeats.
+_MAX_REPEATED: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,15 +107,16 @@ async def task_reaches_hosts(
 ) -> bool | None:
     """Returns whether the placeholder task reaches at least one of the peers' hosts that this node's host reaches.
 
-    It repeats one of the host's TCP handshakes for each peer, or else its pings. The result is None if the host itself
-    gets no answer from any peer over IPv4. `from_host` is the result of `probe_ports`.
+    It repeats the host's TCP handshakes, or else its pings. One answer is enough, so that a rule for a single port is
+    not taken for a closed way out. The result is None if the host itself gets no answer from any peer over IPv4.
+    `from_host` is the result of `probe_ports`.
     """
     addresses = {peer.node.data_path_address for peer in peers if ":" not in peer.node.data_path_address}
     # A firewall can imitate a refusal, so an accepted handshake says more.
     for expected in (Answer.ACCEPTED, Answer.REFUSED):
-        ports = {host: port for (host, port), answer in from_host.items() if answer == expected and host in addresses}
-        if ports:
-            answers = await run_inside(network.task, partial(tcp_handshakes, ports.items(), _TIMEOUT_S))
+        targets = sorted(each for each, answer in from_host.items() if answer == expected and each[0] in addresses)
+        if targets:
+            answers = await run_inside(network.task, partial(tcp_handshakes, targets[:_MAX_REPEATED], _TIMEOUT_S))
             return expected in answers.values()
     pinged = {peer.node.data_path_address for peer in peers if peer.result.answers_ping} & addresses
     if not pinged:

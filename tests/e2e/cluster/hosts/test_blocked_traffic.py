@@ -96,6 +96,12 @@ def test_a_block_is_named(pair: Playground, chain: str, text: str, subject: str,
     assert named in json.dumps(found)
 
 
+def test_a_rule_for_some_ports_is_not_a_closed_way_out(pair: Playground) -> None:
+    """Tasks that may connect to only one of the ports that the check tries can still connect out."""
+    with rule(pair, FORWARD, "oifname eth0 ct direction original tcp dport != 443 reject with tcp reset"):
+        assert findings(pair) == {}
+
+
 def test_a_blocked_overlay_names_the_chain(pair: Playground) -> None:
     """The finding names both ends of the path, the port, and the chain that may drop its packets."""
     with rule(pair, INPUT, "udp dport 4789 drop"):
