@@ -204,7 +204,8 @@ def _concerns(snapshot: Snapshot, problem: ClusterProblem, subject: _Subject) ->
     if subject.kind == "stack":
         return bool(problem.affected({subject.name}))
     if subject.kind == "node":
-        is_shared = any(each.key == problem.key for each in snapshot.nodes[subject.id].network_problems)
+        node = snapshot.nodes.get(subject.id)
+        is_shared = node is not None and any(each.key == problem.key for each in node.network_problems)
         return is_shared or problem.caused_by == f"node/{subject.id}"
     return problem.kind in ("service", "container") and problem.name == subject.service_name
 

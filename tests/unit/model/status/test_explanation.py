@@ -126,3 +126,11 @@ def test_the_old_tasks_of_a_dead_node_are_counted_and_not_called_crashes() -> No
     new.desired_state = new.status.state = types.TASK_STATE_RUNNING
     (step,) = steps_of_web(snapshot)
     assert "1 old task" in step.text
+
+
+def test_a_removed_node_is_explained_although_the_cluster_has_problems() -> None:
+    snapshot = healthy(replicas=1)
+    snapshot.nodes["n1"].status.state = NODE_STATE_DOWN
+    explanation = explain(replace(snapshot), "node", "removed")
+    assert explanation.state == "no longer exists"
+    assert not explanation.problems
