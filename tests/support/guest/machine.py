@@ -27,9 +27,11 @@ mount -t cgroup2 cgroup /sys/fs/cgroup
 mount -t devtmpfs dev /dev
 mkdir /dev/pts /dev/shm
 mount -t devpts devpts /dev/pts
-for directory in /dev/shm /run /tmp /var/lib; do mount -t tmpfs tmpfs "$directory"; done
-ip link set lo up
 cd {directory}
+for directory in /dev/shm /run /tmp /var/lib; do mount -t tmpfs tmpfs "$directory"; done
+# The working directory may be below one of these.
+mkdir -p {directory} && mount --no-canonicalize --bind . {directory} && cd {directory}
+ip link set lo up
 {command}
 echo "machine ended with $?"
 busybox poweroff -f

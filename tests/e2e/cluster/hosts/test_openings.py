@@ -257,7 +257,7 @@ def test_the_commands_are_complete_where_the_mark_is_not_accepted(
         assert host.shell(listing).stdout == before
 
         shown = host.shell("orch node firewall").stdout.partition("To open all of these")[0]
-        host.shell("\n".join(line for line in shown.splitlines() if line.startswith("    ")))
+        host.shell("\n".join(line for line in shown.splitlines() if line.startswith(("    sudo", "    #"))))
         assert "    sudo" not in host.shell("orch node firewall").stdout.partition("A client")[0]
         findings = json.loads(host.shell("orch doctor network --format json", ok=False).stdout)["findings"]
         assert not {each["subject"] for each in findings} & {"overlay", "egress", "proxy", "ports"}
