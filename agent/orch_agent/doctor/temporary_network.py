@@ -18,7 +18,7 @@ from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.network.desired_state import LocalNode, desired_network, rows_of, service_on_network
 from orch_agent.network.mtu import overlay_mtu
 from orch_agent.packet_client import PacketLink
-from orch_network import protocol
+from orch_network import limits, protocol
 from orch_proto.node_pb2 import NetworkExamineCall
 
 _TIMEOUT_S: Final = 2.0
@@ -59,14 +59,19 @@ async def join(
         LinkLost: the network process does not respond.
         LinkRefused, KernelError, OSError: the network cannot be created. The caller must call `leave`.
     """
-    # Use the interface's full MTU, so that each path is measured instead of assumed.
-    local_node = replace(local_node, mtu=overlay_mtu(local_node.data_path_address))
+    mtus = {
+        # The interface's full MTU, so that each path is measured instead of assumed.
+        plan.PLAIN: overlay_mtu(local_node.data_path_address),
+        # All encrypted networks share a WireGuard device, which gets the largest of their MTUs and pads packets up to
+        # it. A large MTU here would make the packets of real networks too large for a narrow path.
+        plan.ENCRYPTED: limits.MIN_MTU,
+    }
     addresses = []
-    mtus = {}
     overlays = [plan.PLAIN, plan.ENCRYPTED] if with_encryption else [plan.PLAIN]
     for overlay in overlays:
         has_ipv6 = with_ipv6 and overlay is plan.PLAIN
-        network = desired_network(overlay.network(call.data_path_port, with_ipv6=has_ipv6), local_node)
+        planned_network = overlay.network(call.data_path_port, with_ipv6=has_ipv6)
+        network = desired_network(planned_network, replace(local_node, mtu=mtus[overlay]))
         assert network is not None
         await link.call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}, timeout_s=_TIMEOUT_S)
         planned = overlay.service(call.nodes)
@@ -76,7 +81,7 @@ async def join(
         await link.call(protocol.OP_SERVICE_PATCH, patch, timeout_s=_TIMEOUT_S)
         address6 = str(plan.IPV6_ADDRESS) if has_ipv6 else ""
         addresses.append(protocol.TaskAddress(overlay.name, overlay.address_of(position), address6))
-        mtus[overlay] = network.mtu
+        mtus[overlay] = network.mtu  # IPv6 may have raised it
     task = protocol.Task(plan.NAME, tuple(addresses), plan.PLAIN.name)
     attached = await link.call(protocol.OP_ATTACH, {"task": protocol.to_json(task)}, timeout_s=_TIMEOUT_S)
     namespace = Path(protocol.read_attached(attached))

@@ -147,6 +147,11 @@ def is_remote(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
     return is_peer_address(endpoint.data_path_address, local_node)
 
 
+def has_ingress_ports(service: dispatcher.ServiceEndpoints) -> bool:
+    """Returns whether a service has, or is about to get, a port that every node forwards to its tasks."""
+    return service.has_pending_ports or any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
+
+
 def is_peer_address(data_path_address: str, local_node: LocalNode) -> bool:
     """Returns whether a data-path address belongs to another node, and has the same IP version as this node's."""
     version = _ip_version(local_node.data_path_address)
@@ -206,8 +211,7 @@ def service_on_network(
             remotes += (
                 protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
             )
-    has_ingress_ports = service.has_pending_ports or any(port.mode != types.PUBLISH_MODE_HOST for port in service.ports)
-    carries_published_ports = has_ingress_ports and attachment.network_id == service.ingress_network_id
+    carries_published_ports = has_ingress_ports(service) and attachment.network_id == service.ingress_network_id
     return protocol.Service(
         id=service.service_id,
         # A standalone container's name may be too long for DNS.

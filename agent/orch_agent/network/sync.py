@@ -24,6 +24,7 @@ from orch_agent.network.confirmations import Confirmations
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
+    has_ingress_ports,
     is_peer_address,
     network_ids_of,
     spanning_networks,
@@ -286,6 +287,18 @@ class NetworkSync:
     def peers(self) -> list[str]:
         """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
         return [address for address in self._services.nodes if is_peer_address(address, self._local_node)]
+
+    def destinations(self) -> set[str]:
+        """Returns the data-path addresses of the nodes whose paths must carry this node's overlay packets.
+
+        These are the `peers`. If a local task has a published port, they are all nodes, because any node can forward a
+        client to it, and that client does not know the overlay's MTU.
+        """
+        assigned = self._assigned_objects
+        local_services = (assigned.services.get(task.service_id) for task in assigned.tasks.values())
+        if any(service is not None and has_ingress_ports(service) for service in local_services):
+            return {*self.peers(), *(each for each in assigned.peers if is_peer_address(each, self._local_node))}
+        return set(self.peers())
 
     def set_local_node(self, local_node: LocalNode) -> None:
         """Applies new data-path settings to all networks and their running tasks."""

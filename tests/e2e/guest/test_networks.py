@@ -20,4 +20,9 @@ def test_network_drivers_on_a_kernel_that_has_them_all(tmp_path: Path) -> None:
 
 def test_a_cluster_encrypts_between_its_nodes(tmp_path: Path) -> None:
     """Two nodes exchange keys through their manager, and routes work on their encrypted network."""
-    run_tests(tmp_path, "tests/e2e/cluster/networks/test_encrypted.py")
+    run_tests(tmp_path, "tests/e2e/cluster/networks/test_encrypted.py", "-k 'not network_check'")
+
+
+def test_the_network_check_covers_encrypted_networks(tmp_path: Path) -> None:
+    """The check finds a closed WireGuard port, and does not disturb encrypted traffic."""
+    run_tests(tmp_path, "tests/e2e/cluster/networks/test_encrypted.py", "-k network_check")

@@ -85,21 +85,53 @@ def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
     wait_for(lambda: pair.get(8090, "/word").strip() == WORD, "a response under the new key")
 
 
-@pytest.mark.long
-@pytest.mark.timeout(300)
-def test_the_network_check_probes_the_encrypted_overlay(pair: Playground) -> None:
-    """With an encrypted network in the cluster, a closed WireGuard port is found, and an open one is no finding."""
+def doctor_subjects(playground: Playground) -> set[str]:
+    """Returns the subjects of the problems that `orch doctor network` finds, except the unreachable name servers."""
+    report = json.loads(playground.orch("doctor", "network", "--format", "json", ok=False).stdout)
+    return {each["subject"] for each in report["findings"] if not each["note"]} - {"resolver"}
 
-    def subjects() -> set[str]:
-        report = json.loads(pair.orch("doctor", "network", "--format", "json", ok=False).stdout)
-        return {each["subject"] for each in report["findings"] if not each["note"]} - {"resolver"}
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_the_network_check_probes_the_encrypted_overlay(pair: Playground) -> None:
+    """A healthy encrypted overlay raises no alarm. Status and doctor name a closed WireGuard port until it is open."""
+
+    def status() -> str:
+        return pair.orch("status", ok=False).stdout
 
     pair.deploy("safe", STACK)
-    assert subjects() == set()
+    assert doctor_subjects(pair) == set()
+    # A join waits for the leader's check, which then runs just after the node has published its key.
+    pair.run_on(2, "orch", "cluster", "leave")
+    pair.orch("node", "rm", "--force", "node-2")
+    token = pair.orch("cluster", "token", "--quiet", "worker").stdout.strip()
+    assert "warning" not in pair.run_on(2, "orch", "cluster", "join", "--token", token, str(pair.node.address)).stderr
+    assert pair.get(8090, "/word", 60).strip() == WORD
+    assert "network.problems_changed" not in pair.node.log_file.read_text()
+
     pair.run_on(2, "nft", "table ip fault { chain in { type filter hook input priority 0; udp dport 4790 drop; }; }")
-    assert subjects() == {"encryption"}
+    wait_for(lambda: "open 4790/udp" in status().lower(), "the closed port in the status", 120, pause_s=2)
+    assert "network.problems_changed" in pair.node.log_file.read_text()
+    assert doctor_subjects(pair) == {"encryption"}
+
     pair.run_on(2, "nft", "delete table ip fault")
-    wait_for(lambda: not subjects(), "the encrypted overlay to work again", 60)
+    wait_for(lambda: status() == "All is well.\n", "the end of the problem", 120, pause_s=2)
+    assert doctor_subjects(pair) == set()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_network_check_leaves_large_packets_alone(pair: Playground) -> None:
+    """On a path that silently drops large packets, a check must not make WireGuard pad packets beyond its MTU."""
+    # Without this limit, the rule would see many segments as one packet.
+    pair.run_on(2, "ip", "link", "set", "eth0", "gso_max_segs", "1")
+    chain = "type filter hook prerouting priority raw; iifname eth0 meta l4proto != tcp meta length > 1400 drop"
+    pair.run_on(1, "nft", f"table ip narrow {{ chain guard {{ {chain}; }}; }}")
+    pair.deploy("safe", STACK)
+    large = pair.orch("exec", "safe_vault", "sh", "-c", "seq 20000 | tee /large").stdout
+    assert pair.get(8090, "/large", 120) == large
+    assert doctor_subjects(pair) == set()
+    assert pair.get(8090, "/large", 0) == large
 
 
 @pytest.mark.long
@@ -115,7 +147,7 @@ def test_routes_work_on_an_encrypted_network(pair: Playground) -> None:
             check_encrypted(capture)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_server_with_a_public_address_encrypts_before_a_second_one_joins(tmp_path: Path, busybox: str) -> None:
     """With default settings, neither the first stack's network nor the ingress network shows its traffic later."""
@@ -141,3 +173,5 @@ def test_a_server_with_a_public_address_encrypts_before_a_second_one_joins(tmp_p
             captured = packets(capture)
         assert any(packet[23:24] == b"\x11" and packet[36:38] == (4790).to_bytes(2) for packet in captured)
         assert not any(WORD.encode() in packet for packet in captured)
+        assert doctor_subjects(hosts) == set()
+        assert "network.problems_changed" not in hosts.node.log_file.read_text()

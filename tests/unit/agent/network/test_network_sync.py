@@ -288,6 +288,24 @@ def test_refused_network_does_not_close_other_ports() -> None:
     assert {port["network_id"] for port in asyncio.run(play())["ports"]} == {"n1"}
 
 
+@pytest.mark.parametrize(
+    ("mode", "expected"), [(types.PUBLISH_MODE_INGRESS, {"192.0.2.9"}), (types.PUBLISH_MODE_HOST, set())]
+)
+def test_the_path_to_a_node_without_tasks_is_measured_if_it_forwards_a_port(
+    mode: types.PublishMode.ValueType, expected: set[str]
+) -> None:
+    """Otherwise, large responses to the clients of that node would be lost on a path with a small MTU."""
+
+    async def play() -> set[str]:
+        sync = NetworkSync(cast("PacketLink", RecordingLink()), LOCAL_NODE, list)
+        assigned = AssignedObjects(services={"s1": service(mode)}, tasks={"t1": objects.Task(service_id="s1")})
+        assigned.peers.update({LOCAL_NODE.data_path_address: b"", "192.0.2.9": b""})
+        await asyncio.gather(*sync.apply(assigned, AssignmentDelta(complete=True)))
+        return sync.destinations()
+
+    assert asyncio.run(play()) == expected
+
+
 def test_forwarded_port_stays_open_until_its_last_address_is_removed() -> None:
     """In rootless mode, all host addresses share one internal port."""
 
