@@ -134,6 +134,8 @@ class PipeServer:
 
     def __init__(self, control: socket.socket | None = None) -> None:
         self._control = control
+        #: The ID of the server process that this handle has started, or 0.
+        self._pid = 0
         self._lock = _thread.allocate_lock()
         #: The socket for requests about each pipe that the server holds, by the pipe's descriptor in this process.
         self.channels: dict[int, socket.socket] = {}
@@ -159,7 +161,7 @@ class PipeServer:
                 self._control.close()
                 self._control = None
         if self._control is None:
-            self._control = _spawn()
+            self._control, self._pid = _spawn()
             fdstore.send(self._control, {}, descriptors)
 
     def close(self, *descriptors: int) -> None:
@@ -180,6 +182,20 @@ class PipeServer:
             if channel is not None:
                 channel.close()
 
+    def stop(self, timeout_s: float) -> None:
+        """Disconnects from a server that this handle has started, and blocks for up to `timeout_s` until it has exited.
+
+        The server exits once all registered pipes are closed. The next `register` starts a new server.
+        """
+        with self._lock:
+            if self._control is None or not self._pid:
+                return
+            self._control.close()
+            pid, self._control, self._pid = self._pid, None, 0
+        deadline_s = time.monotonic() + timeout_s
+        while not os.waitpid(pid, os.WNOHANG)[0] and time.monotonic() < deadline_s:
+            time.sleep(_IDLE_S / 10)
+
     def drop_stored(self, store: fdstore.FdStore, name: str, descriptors: list[int]) -> None:
         """Tells the keeper to close the descriptors stored under `name`, which this process still has open too.
 
@@ -194,12 +210,12 @@ class PipeServer:
         store.drop("channels")
 
 
-def _spawn() -> socket.socket:
+def _spawn() -> tuple[socket.socket, int]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     command = python_module(__name__)
     with theirs:
-        os.posix_spawn(command[0], command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
-    return ours
+        pid = os.posix_spawn(command[0], command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
+    return ours, pid
 
 
 def serve(control_fd: int) -> None:
