@@ -182,19 +182,17 @@ class PipeServer:
             if channel is not None:
                 channel.close()
 
-    def stop(self, timeout_s: float) -> None:
-        """Disconnects from a server that this handle has started, and blocks for up to `timeout_s` until it has exited.
+    def disconnect(self) -> int:
+        """Disconnects from the server that this handle has started, and returns its process ID, or 0 if there is none.
 
         The server exits once all registered pipes are closed. The next `register` starts a new server.
         """
         with self._lock:
             if self._control is None or not self._pid:
-                return
+                return 0
             self._control.close()
-            pid, self._control, self._pid = self._pid, None, 0
-        deadline_s = time.monotonic() + timeout_s
-        while not os.waitpid(pid, os.WNOHANG)[0] and time.monotonic() < deadline_s:
-            time.sleep(_IDLE_S / 10)
+            self._control = None
+            return self._pid
 
     def drop_stored(self, store: fdstore.FdStore, name: str, descriptors: list[int]) -> None:
         """Tells the keeper to close the descriptors stored under `name`, which this process still has open too.

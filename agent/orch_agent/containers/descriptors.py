@@ -8,14 +8,28 @@ import errno
 import os
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 
+from orch_agent.host.processes import wait_for_exit
 from orch_runtime import pipe_server
 
 _Result = TypeVar("_Result")
 #: The pipe server, a separate process that holds the pipes shared with containers. A container can keep such a pipe
 #: locked, which would block the agent, so the functions below do their I/O on these pipes through the server.
 PIPES = pipe_server.PipeServer()
+_EXIT_TIMEOUT_S = 1.0
+
+
+async def stop_pipe_server() -> None:
+    """Tells the pipe server to exit, and waits for that. The wait is short, because a container can block the exit."""
+    pid = PIPES.disconnect()
+    if not pid:
+        return
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_EXIT_TIMEOUT_S):
+            await wait_for_exit(pid)
+        os.waitpid(pid, os.WNOHANG)  # noqa: ASYNC222 -- only reaps the process, which has exited
 
 
 async def _call(

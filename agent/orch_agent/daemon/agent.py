@@ -13,7 +13,7 @@ from typing import Protocol
 import grpc
 
 from orch_agent.assignments import AssignedObjects
-from orch_agent.containers.descriptors import PIPES
+from orch_agent.containers.descriptors import stop_pipe_server
 from orch_agent.daemon.addresses import source_addresses
 from orch_agent.daemon.options import DaemonOptions
 from orch_agent.daemon.parts.calls import create_call_handler, create_relay
@@ -66,8 +66,6 @@ log = loggers.get("agent")
 #: The file in the run directory that records the node's disk and memory pressure. It keeps its old name so that an
 #: upgraded orchd still finds it.
 _PRESSURE_FILE = "shortages"
-#: How long a stopping agent waits for its pipe server, which a container can block forever.
-_PIPE_SERVER_EXIT_S = 1.0
 
 
 class NodeEvents(Protocol):
@@ -325,7 +323,7 @@ class Agent:
                 await asyncio.to_thread(stop_metrics)
             # Otherwise systemd reports these helpers as leftover processes.
             await self._image_jobs.workers.close()
-            await asyncio.to_thread(PIPES.stop, _PIPE_SERVER_EXIT_S)
+            await stop_pipe_server()
 
     async def host_summary(self) -> HostSummary:
         """Returns the host's description, with its numbers of images and of running, paused and stopped containers."""
