@@ -59,7 +59,7 @@ async def join(
         LinkLost: the network process does not respond.
         LinkRefused, KernelError, OSError: the network cannot be created. The caller must call `leave`.
     """
-    mtus = {
+    requested_mtus = {
         # The interface's full MTU, so that each path is measured instead of assumed.
         plan.PLAIN: overlay_mtu(local_node.data_path_address),
         # All encrypted networks share a WireGuard device, which gets the largest of their MTUs and pads packets up to
@@ -67,11 +67,12 @@ async def join(
         plan.ENCRYPTED: limits.MIN_MTU,
     }
     addresses = []
+    mtus = {}
     overlays = [plan.PLAIN, plan.ENCRYPTED] if with_encryption else [plan.PLAIN]
     for overlay in overlays:
         has_ipv6 = with_ipv6 and overlay is plan.PLAIN
         planned_network = overlay.network(call.data_path_port, with_ipv6=has_ipv6)
-        network = desired_network(planned_network, replace(local_node, mtu=mtus[overlay]))
+        network = desired_network(planned_network, replace(local_node, mtu=requested_mtus[overlay]))
         assert network is not None
         await link.call(protocol.OP_NETWORK_SET, {"network": protocol.to_json(network)}, timeout_s=_TIMEOUT_S)
         planned = overlay.service(call.nodes)
@@ -81,7 +82,7 @@ async def join(
         await link.call(protocol.OP_SERVICE_PATCH, patch, timeout_s=_TIMEOUT_S)
         address6 = str(plan.IPV6_ADDRESS) if has_ipv6 else ""
         addresses.append(protocol.TaskAddress(overlay.name, overlay.address_of(position), address6))
-        mtus[overlay] = network.mtu  # IPv6 may have raised it
+        mtus[overlay] = network.mtu
     task = protocol.Task(plan.NAME, tuple(addresses), plan.PLAIN.name)
     attached = await link.call(protocol.OP_ATTACH, {"task": protocol.to_json(task)}, timeout_s=_TIMEOUT_S)
     namespace = Path(protocol.read_attached(attached))

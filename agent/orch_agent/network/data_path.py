@@ -95,7 +95,7 @@ class DataPath:
 
     Args:
         local_node: the node's initial settings.
-        peers: returns the data-path addresses of the nodes that local tasks communicate with.
+        peers: returns the data-path addresses of the nodes whose paths limit the overlay MTU.
         changed: called when the MTU or the key changes.
         fetch_key: returns the node's public key for encrypted networks. None if the kernel cannot encrypt.
     """

@@ -288,11 +288,11 @@ class NetworkSync:
         """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
         return [address for address in self._services.nodes if is_peer_address(address, self._local_node)]
 
-    def destinations(self) -> set[str]:
-        """Returns the data-path addresses of the nodes whose paths must carry this node's overlay packets.
+    def mtu_peers(self) -> set[str]:
+        """Returns the data-path addresses of the nodes to which this node must measure the path MTU.
 
-        These are the `peers`. If a local task has a published port, they are all nodes, because any node can forward a
-        client to it, and that client does not know the overlay's MTU.
+        Normally these are the `peers`. If a local task has a published port, they are all other nodes, because any node
+        can forward a client's connection to that task, and the responses go back through that node.
         """
         assigned = self._assigned_objects
         local_services = (assigned.services.get(task.service_id) for task in assigned.tasks.values())

@@ -76,7 +76,7 @@ class NodeNetwork:
         self.sync.confirmations.on_flushed = self.ingress.apply
         self.traffic = TrafficCounter(self.ingress, assigned)
         fetch_key = self._data_path_key if local_node.data_path_address and can_encrypt() else None
-        self.data_path = DataPath(local_node, self.sync.destinations, self.sync.set_local_node, fetch_key)
+        self.data_path = DataPath(local_node, self.sync.mtu_peers, self.sync.set_local_node, fetch_key)
         routes = self.sync.routes
         node = NodeView(
             local_node=lambda: self.data_path.local_node,

@@ -301,7 +301,7 @@ def test_the_path_to_a_node_without_tasks_is_measured_if_it_forwards_a_port(
         assigned = AssignedObjects(services={"s1": service(mode)}, tasks={"t1": objects.Task(service_id="s1")})
         assigned.peers.update({LOCAL_NODE.data_path_address: b"", "192.0.2.9": b""})
         await asyncio.gather(*sync.apply(assigned, AssignmentDelta(complete=True)))
-        return sync.destinations()
+        return sync.mtu_peers()
 
     assert asyncio.run(play()) == expected
 
