@@ -764,6 +764,7 @@ class TaskStatus(_message.Message):
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     HAS_ANONYMOUS_VOLUME_FIELD_NUMBER: _builtins.int
     SUBVOLUMES_FIELD_NUMBER: _builtins.int
+    LISTENING_PORTS_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -806,6 +807,12 @@ class TaskStatus(_message.Message):
         record of a new copy from this list.
         """
 
+    @_builtins.property
+    def listening_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The TCP ports on which a running task accepts connections from outside its network namespace, sorted. Ephemeral
+        ports are left out, unless a route or a published port leads to them.
+        """
+
     def __init__(
         self,
         *,
@@ -827,10 +834,11 @@ class TaskStatus(_message.Message):
         image_id: _builtins.str = ...,
         has_anonymous_volume: _builtins.bool = ...,
         subvolumes: _abc.Iterable[_builtins.str] | None = ...,
+        listening_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "listening_ports", b"listening_ports", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

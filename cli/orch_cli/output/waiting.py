@@ -271,8 +271,7 @@ async def print_details(cluster: orch.Client, progress: orch.Progress) -> None:
         note(
             "         to wait for a one-shot task, use `deploy.mode: replicated-job`; for a server, add a health check"
         )
-    for name, reason in sorted(progress.stop_first_reasons.items()):
-        warn(f"{name} had no room for start-first, so old tasks stopped first: {reason}")
+    warn(*progress.warnings)
     if progress.outcome is orch.Outcome.CONVERGED:
         warn(*progress.unconfirmed_reasons)
     crashed = [service for service in progress.services if service.crashes and not service.failing_task]

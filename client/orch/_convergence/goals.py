@@ -20,6 +20,7 @@ from orch_model.services.modes import desired_tasks, is_global, is_job, is_stand
 from orch_model.services.rebalance_moves import ARRIVING, QUEUED, describe, is_moving
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_new_revision
+from orch_model.services.rollout_warnings import rollout_warnings
 from orch_model.services.task_counts import is_on_node
 from orch_model.services.vacancies import is_current
 from orch_proto import defaults
@@ -83,14 +84,12 @@ class Goal:
         """Returns whether stopping the task is the purpose of the change, rather than a step in replacing the task."""
         return task.desired_state == TASK_STATE_REMOVE
 
-    def stop_first_reasons(self, state: StackState) -> dict[str, str]:
-        """Returns why an update stopped an old task first despite ``order: start-first``, by service name."""
-        return {
-            task.service_name: task.stop_first_reason
-            for service_id in state.services
-            for task in state.tasks_of(service_id)
-            if task.stop_first_reason and task.service_name in self._names and _created(task) >= self.since_unix_ms
-        }
+    def warnings(self, state: StackState) -> list[str]:
+        """Returns the warnings about the awaited change, ordered by the name of their service."""
+        awaited = sorted((each for each in state.services.values() if _name(each) in self._names), key=_name)
+        return [
+            text for each in awaited for text in rollout_warnings(each, state.tasks_of(each.id), self.since_unix_ms)
+        ]
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         """Returns the service and tasks to evaluate, without the aspects that this goal does not wait for.

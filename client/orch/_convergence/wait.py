@@ -66,8 +66,9 @@ class Progress:
     outcome: Outcome | None = None
     #: The names of the tasks that were told to stop but may still be running, by the name of their unreachable node.
     unconfirmed: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    #: Why a ``start-first`` update had to stop an old task first, by service name. Only the last report has this.
-    stop_first_reasons: Mapping[str, str] = field(default_factory=dict)
+    #: What the user should know about the change, such as that a ``start-first`` update had to stop an old task first.
+    #: Only the last report has these.
+    warnings: Sequence[str] = ()
 
     @property
     def unconverged(self) -> list[ServiceProgress]:
@@ -220,7 +221,7 @@ async def follow_progress(
     finally:
         poller.cancel()
         await asyncio.gather(poller, return_exceptions=True)
-    yield Progress(services, pulls.slowest(services), outcome, stops.by_node, goal.stop_first_reasons(state))
+    yield Progress(services, pulls.slowest(services), outcome, stops.by_node, goal.warnings(state))
 
 
 async def last_progress(updates: AsyncGenerator[Progress]) -> Progress:

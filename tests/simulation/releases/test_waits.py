@@ -209,9 +209,11 @@ def test_a_wait_reports_a_fallback_to_stop_first_once() -> None:
             api = client(cluster)
             loaded = orch.LoadedStack(shop(ONE_PER_NODE + START_FIRST + V2), (), (), "", orch.NameSource.COMMAND_LINE)
             progress = await api.stacks.wait_converged(await api.stacks.deploy(loaded))
-            assert "max replicas per node reached" in progress.stop_first_reasons["shop_web"]
+            [warning] = progress.warnings
+            assert warning.startswith("shop_web had no room for start-first")
+            assert "max replicas per node reached" in warning
             assert sum("stop-first used: max replicas" in task_reason(task) for task in cluster.store.all(Task)) == 3
-            assert not (await api.stacks.wait_converged(await api.stacks.deploy(loaded))).stop_first_reasons
+            assert not (await api.stacks.wait_converged(await api.stacks.deploy(loaded))).warnings
 
     run(scenario())
 
