@@ -6,8 +6,8 @@ import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from orch_model.services.releases import ROLLBACK_STATES
 from orch_model.services.revisions import is_waiting
+from orch_model.services.rollouts import was_rolled_back
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, ApplyStackResponse, Grant, ObjectChange
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Stack
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
@@ -110,7 +110,7 @@ def service_revision(service: Service, running: set[int]) -> ServiceRevision:
 
     `running` has the `spec_version` of each of the service's running tasks.
     """
-    is_rolled_back = service.update_status.state in ROLLBACK_STATES
+    is_rolled_back = was_rolled_back(service)
     has_new = service.spec_version in running
     has_old = bool(running - {service.spec_version})
     if is_rolled_back:  # After a rollback, the service's current spec is the old revision.

@@ -393,7 +393,7 @@ class Stacks(Objects[Stack]):
             if service is None:
                 continue
             existed_before = service.meta.created_at_unix_ms < deployment.started_at_unix_ms
-            if service.is_skipped:
+            if service.rollout.is_skipped:
                 change.change = CHANGE_KIND_UPDATE
                 change.remark = "not run again"
             elif change.change == CHANGE_KIND_CREATE and existed_before:

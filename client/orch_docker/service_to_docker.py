@@ -24,6 +24,7 @@ from orch_model.services.modes import (
     start_command,
 )
 from orch_model.services.revisions import can_roll_back
+from orch_model.services.rollouts import update_state
 from orch_model.templates.placeholders import container_id
 from orch_proto import defaults
 from orch_proto.control_pb2 import TaskCounts
@@ -57,20 +58,20 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
         "Spec": write_fields(ENDPOINT, service.spec.endpoint),
         **omit_empty({"Ports": PORTS.write(service.endpoint), "VirtualIPs": addresses}),
     }
-    status = service.update_status
-    if status.state:
+    status = service.rollout.update
+    if state := update_state(service):
         document["UpdateStatus"] = omit_empty(
             {
-                "State": enum_word(UpdateState, status.state),
+                "State": enum_word(UpdateState, state),
                 "StartedAt": timestamp_ms(status.started_at_unix_ms),
                 "CompletedAt": timestamp_ms(status.completed_at_unix_ms) if status.completed_at_unix_ms else None,
-                "Message": service.wait.message or status.message,
+                "Message": service.rollout.wait.message or status.message,
             }
         )
     if awaits_promotion(service):
         document["UpdateStatus"]["State"] = "paused"
-    if service.wait.reason == WAIT_REASON_STOPPED_SERVICE:
-        document["UpdateStatus"] = {"State": "paused", "Message": service.wait.message}
+    if service.rollout.wait.reason == WAIT_REASON_STOPPED_SERVICE:
+        document["UpdateStatus"] = {"State": "paused", "Message": service.rollout.wait.message}
     if is_stopped(service):
         # Report the update as completed. Docker's client would otherwise wait for tasks until the service is started.
         document["UpdateStatus"] = {"State": "completed", "Message": f"stopped until `{start_command(service)}`"}

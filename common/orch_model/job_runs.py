@@ -73,9 +73,11 @@ def job_runs(service: Service, tasks: Sequence[Task]) -> list[JobRun]:
         is_current = number == service.spec_version
         slots = current_run(Service(spec_version=number), own).values()
         started_ms = min((task.meta.created_at_unix_ms for task in own), default=0)
-        run = JobRun(number=number, started_at_unix_ms=started_ms, reason=service.wait.message if is_current else "")
-        is_failing = service.rollout_phase == objects.ROLLOUT_PHASE_FAILED
-        is_over = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED or (is_failing and not _is_working(slots))
+        run = JobRun(
+            number=number, started_at_unix_ms=started_ms, reason=service.rollout.wait.message if is_current else ""
+        )
+        is_failing = service.rollout.phase == objects.ROLLOUT_PHASE_FAILED
+        is_over = service.rollout.phase == objects.ROLLOUT_PHASE_SUCCEEDED or (is_failing and not _is_working(slots))
         if slots and (is_over or not is_current):
             set_result(run, slots)
             run.duration_ms = max(0, max(task.status.timestamp_unix_ms for task in own) - started_ms)

@@ -193,7 +193,7 @@ class _RolloutPhase:
 class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutPhase.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ROLLOUT_PHASE_IN_PROGRESS: _RolloutPhase.ValueType  # 0
-    ROLLOUT_PHASE_MONITORED: _RolloutPhase.ValueType  # 1
+    ROLLOUT_PHASE_MONITORING: _RolloutPhase.ValueType  # 1
     """All new tasks have passed their monitoring period, but an update has not finished, for example because an old task
     is still stopping.
     """
@@ -209,6 +209,10 @@ class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutP
     """Stacks only: the next release came while this one was in progress."""
     ROLLOUT_PHASE_CANARY: _RolloutPhase.ValueType  # 450
     """Canaries wait to be promoted."""
+    ROLLOUT_PHASE_WAITING: _RolloutPhase.ValueType  # 7
+    """Services only: like IN_PROGRESS, but the rollout cannot start yet. `Rollout.wait` says why."""
+    ROLLOUT_PHASE_ROLLING_BACK: _RolloutPhase.ValueType  # 8
+    """Services only: like IN_PROGRESS, but the tasks are being replaced with those of an earlier revision."""
 
 class RolloutPhase(_RolloutPhase, metaclass=_RolloutPhaseEnumTypeWrapper):
     """---- stacks ----------------------------------------------------------------------------------------
@@ -217,7 +221,7 @@ class RolloutPhase(_RolloutPhase, metaclass=_RolloutPhaseEnumTypeWrapper):
     """
 
 ROLLOUT_PHASE_IN_PROGRESS: RolloutPhase.ValueType  # 0
-ROLLOUT_PHASE_MONITORED: RolloutPhase.ValueType  # 1
+ROLLOUT_PHASE_MONITORING: RolloutPhase.ValueType  # 1
 """All new tasks have passed their monitoring period, but an update has not finished, for example because an old task
 is still stopping.
 """
@@ -233,6 +237,10 @@ ROLLOUT_PHASE_SUPERSEDED: RolloutPhase.ValueType  # 6
 """Stacks only: the next release came while this one was in progress."""
 ROLLOUT_PHASE_CANARY: RolloutPhase.ValueType  # 450
 """Canaries wait to be promoted."""
+ROLLOUT_PHASE_WAITING: RolloutPhase.ValueType  # 7
+"""Services only: like IN_PROGRESS, but the rollout cannot start yet. `Rollout.wait` says why."""
+ROLLOUT_PHASE_ROLLING_BACK: RolloutPhase.ValueType  # 8
+"""Services only: like IN_PROGRESS, but the tasks are being replaced with those of an earlier revision."""
 Global___RolloutPhase: _TypeAlias = RolloutPhase  # noqa: Y015
 
 class _Cause:
@@ -1418,18 +1426,14 @@ class Service(_message.Message):
     PREVIOUS_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
     ROUTES_AND_PORTS_FIELD_NUMBER: _builtins.int
-    UPDATE_STATUS_FIELD_NUMBER: _builtins.int
+    ROLLOUT_FIELD_NUMBER: _builtins.int
     JOB_STATUS_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
     GLOBAL_NODES_FIELD_NUMBER: _builtins.int
-    WAIT_FIELD_NUMBER: _builtins.int
     IS_PENDING_REMOVAL_FIELD_NUMBER: _builtins.int
-    ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
-    ROLLOUT_PHASE_FIELD_NUMBER: _builtins.int
-    EVALUATION_FIELD_NUMBER: _builtins.int
     SCALED_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -1438,12 +1442,17 @@ class Service(_message.Message):
     RECONCILE_ERROR_FIELD_NUMBER: _builtins.int
     TEAM_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
-    IS_SKIPPED_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     FAILING_ROUTES_FIELD_NUMBER: _builtins.int
     PROTECTED_HOSTS_FIELD_NUMBER: _builtins.int
     WILDCARD_SERVED_HOSTS_FIELD_NUMBER: _builtins.int
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
+    OLD_UPDATE_STATUS_FIELD_NUMBER: _builtins.int
+    OLD_ROLLOUT_PHASE_FIELD_NUMBER: _builtins.int
+    OLD_EVALUATION_FIELD_NUMBER: _builtins.int
+    OLD_WAIT_FIELD_NUMBER: _builtins.int
+    OLD_ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
+    OLD_IS_SKIPPED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the value that it was created from. A rollback
@@ -1464,18 +1473,12 @@ class Service(_message.Message):
     """Global services only: the number of nodes that should run a task. Unset until the orchestrator has counted them."""
     is_pending_removal: _builtins.bool
     """Whether the stack's current release has dropped the service. It keeps serving until that release has succeeded."""
-    rolls_with_pod: _builtins.bool
-    """Sidecars only: whether the rollout is run by the pod's main service, in which case `update_status` is a copy of the
-    main service's. False after a change that running pods apply in place.
-    """
     highest_spec_version: _builtins.int
     """The highest spec_version so far, which ensures that no number is used for two different task specs. 0 before the
     first update.
     """
     deploy_request_id: _builtins.str
     """Jobs only: the ApplyStackRequest.request_id of the last deploy that started a run."""
-    rollout_phase: Global___RolloutPhase.ValueType
-    """The rollout status of the latest change."""
     scaled: _builtins.bool
     """Whether the replica count was set by scaling, and not as part of a release. If so, a rollback of the stack keeps
     the count.
@@ -1490,12 +1493,11 @@ class Service(_message.Message):
     """The team that owns it. Empty for the administrators."""
     has_completed: _builtins.bool
     """Whether the latest revision has run to completion, which distinguishes a one-shot task from a server."""
-    is_skipped: _builtins.bool
-    """Whether a rollback has restored this job or one-shot task without running it. It counts as completed, and gets no
-    tasks.
-    """
     stopped_since_unix_ms: _builtins.int
     """When `orch stack stop` stopped the service, or 0 if it is not stopped. Its spec keeps the replica count."""
+    old_rollout_phase: Global___RolloutPhase.ValueType
+    old_rolls_with_pod: _builtins.bool
+    old_is_skipped: _builtins.bool
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1515,19 +1517,11 @@ class Service(_message.Message):
         """
 
     @_builtins.property
-    def update_status(self) -> _types_pb2.UpdateStatus:
-        """The rollout of the latest revision."""
+    def rollout(self) -> Global___Rollout:
+        """How far the latest change has come. Only the managers write it."""
 
     @_builtins.property
     def job_status(self) -> Global___JobStatus: ...
-    @_builtins.property
-    def wait(self) -> Global___Wait:
-        """What the latest revision, or a job's run, must wait for before it can start. It is not set for a dependency that
-        fails after the start.
-        """
-
-    @_builtins.property
-    def evaluation(self) -> Global___RolloutEvaluation: ...
     @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CertificateStatus]:
         """The certificates for the host names of the service's routes, sorted by host. A new host is missing until the
@@ -1556,6 +1550,14 @@ class Service(_message.Message):
     def removed_access_rules(self) -> _containers.MessageMap[_builtins.str, Global___RemovedAccessRules]:
         """Like Stack.removed_access_rules, for a service that is in no stack."""
 
+    @_builtins.property
+    def old_update_status(self) -> _types_pb2.UpdateStatus:
+        """Read only by the schema migration from 0.2.0, which moves them into `rollout`."""
+
+    @_builtins.property
+    def old_evaluation(self) -> Global___RolloutEvaluation: ...
+    @_builtins.property
+    def old_wait(self) -> Global___Wait: ...
     def __init__(
         self,
         *,
@@ -1568,18 +1570,14 @@ class Service(_message.Message):
         previous: Global___Revision | None = ...,
         endpoint: _types_pb2.Endpoint | None = ...,
         routes_and_ports: _abc.Iterable[Global___RouteOrPort] | None = ...,
-        update_status: _types_pb2.UpdateStatus | None = ...,
+        rollout: Global___Rollout | None = ...,
         job_status: Global___JobStatus | None = ...,
         pending_delete: _builtins.bool = ...,
         stack_id: _builtins.str = ...,
         global_nodes: _builtins.int | None = ...,
-        wait: Global___Wait | None = ...,
         is_pending_removal: _builtins.bool = ...,
-        rolls_with_pod: _builtins.bool = ...,
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
-        rollout_phase: Global___RolloutPhase.ValueType = ...,
-        evaluation: Global___RolloutEvaluation | None = ...,
         scaled: _builtins.bool = ...,
         certificates: _abc.Iterable[Global___CertificateStatus] | None = ...,
         idle_since_unix_ms: _builtins.int = ...,
@@ -1588,16 +1586,21 @@ class Service(_message.Message):
         reconcile_error: _builtins.str = ...,
         team: _builtins.str = ...,
         has_completed: _builtins.bool = ...,
-        is_skipped: _builtins.bool = ...,
         stopped_since_unix_ms: _builtins.int = ...,
         failing_routes: _abc.Iterable[Global___FailingRoute] | None = ...,
         protected_hosts: _abc.Mapping[_builtins.str, Global___HostAccessRules] | None = ...,
         wildcard_served_hosts: _abc.Iterable[_builtins.str] | None = ...,
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
+        old_update_status: _types_pb2.UpdateStatus | None = ...,
+        old_rollout_phase: Global___RolloutPhase.ValueType = ...,
+        old_evaluation: Global___RolloutEvaluation | None = ...,
+        old_wait: Global___Wait | None = ...,
+        old_rolls_with_pod: _builtins.bool = ...,
+        old_is_skipped: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "evaluation", b"evaluation", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous", b"previous", "spec", b"spec", "stable_revision", b"stable_revision", "update_status", b"update_status", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "previous", b"previous", "rollout", b"rollout", "spec", b"spec", "stable_revision", b"stable_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "evaluation", b"evaluation", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "is_skipped", b"is_skipped", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout_phase", b"rollout_phase", "rolls_with_pod", b"rolls_with_pod", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "update_status", b"update_status", "wait", b"wait", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "job_status", b"job_status", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_is_skipped", b"old_is_skipped", "old_rollout_phase", b"old_rollout_phase", "old_rolls_with_pod", b"old_rolls_with_pod", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout", b"rollout", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1609,6 +1612,128 @@ class Service(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stable_revision) -> _WhichOneofReturnType__stable_revision | None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class Rollout(_message.Message):
+    """The progress of the latest change to a service, such as its creation, a new revision, scaling or a rollback. See
+    docs/decisions/0114-one-rollout-record.md.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PHASE_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
+    EVALUATION_FIELD_NUMBER: _builtins.int
+    ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
+    IS_SKIPPED_FIELD_NUMBER: _builtins.int
+    phase: Global___RolloutPhase.ValueType
+    """Changes only through the table in orch_model/services/rollouts.py."""
+    rolls_with_pod: _builtins.bool
+    """Sidecars only: whether the rollout is run by the pod's main service, in which case `update` is a copy of the main
+    service's. False after a change that running pods apply in place.
+    """
+    is_skipped: _builtins.bool
+    """Whether a rollback has restored this job or one-shot task without running it. It counts as completed, and gets no
+    tasks.
+    """
+    @_builtins.property
+    def wait(self) -> Global___Wait:
+        """What the latest revision, or a job's run, must wait for before it can start. It is not set for a dependency that
+        fails after the start.
+        """
+
+    @_builtins.property
+    def update(self) -> Global___RolloutUpdate:
+        """The rolling update that replaces the service's tasks, or the last one that did. Unset for a new service."""
+
+    @_builtins.property
+    def evaluation(self) -> Global___RolloutEvaluation: ...
+    def __init__(
+        self,
+        *,
+        phase: Global___RolloutPhase.ValueType = ...,
+        wait: Global___Wait | None = ...,
+        update: Global___RolloutUpdate | None = ...,
+        evaluation: Global___RolloutEvaluation | None = ...,
+        rolls_with_pod: _builtins.bool = ...,
+        is_skipped: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["evaluation", b"evaluation", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evaluation", b"evaluation", "is_skipped", b"is_skipped", "phase", b"phase", "rolls_with_pod", b"rolls_with_pod", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Rollout: _TypeAlias = Rollout  # noqa: Y015
+
+@_typing.final
+class RolloutUpdate(_message.Message):
+    """The part of a rollout that replaces existing tasks batch by batch, either with a new revision or with an earlier one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[RolloutUpdate._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_NONE: RolloutUpdate._Kind.ValueType  # 0
+        KIND_UPDATE: RolloutUpdate._Kind.ValueType  # 1
+        KIND_ROLLBACK: RolloutUpdate._Kind.ValueType  # 2
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_NONE: RolloutUpdate.Kind.ValueType  # 0
+    KIND_UPDATE: RolloutUpdate.Kind.ValueType  # 1
+    KIND_ROLLBACK: RolloutUpdate.Kind.ValueType  # 2
+
+    KIND_FIELD_NUMBER: _builtins.int
+    STARTED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    COMPLETED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    CANARY_FIELD_NUMBER: _builtins.int
+    PAUSED_BY_FIELD_NUMBER: _builtins.int
+    UNPLACED_BEFORE_FIELD_NUMBER: _builtins.int
+    IS_AUTOMATIC_ROLLBACK_FIELD_NUMBER: _builtins.int
+    RESTORES_RELEASE_FIELD_NUMBER: _builtins.int
+    kind: Global___RolloutUpdate.Kind.ValueType
+    started_at_unix_ms: _builtins.int
+    completed_at_unix_ms: _builtins.int
+    """0 until the update has completed."""
+    message: _builtins.str
+    """What last happened to the update, in words."""
+    canary: _types_pb2.CanaryStage.ValueType
+    paused_by: _builtins.str
+    """The user who has paused the update. Empty if a failure has paused it."""
+    unplaced_before: _builtins.int
+    """How many replicas have no node for reasons that the update did not cause. The update can finish without that many
+    replicas.
+    """
+    is_automatic_rollback: _builtins.bool
+    """Whether the rollback was triggered by an update's failure action, and not by a user."""
+    restores_release: _builtins.bool
+    """Whether the update is part of the rollback of a stack."""
+    def __init__(
+        self,
+        *,
+        kind: Global___RolloutUpdate.Kind.ValueType = ...,
+        started_at_unix_ms: _builtins.int = ...,
+        completed_at_unix_ms: _builtins.int = ...,
+        message: _builtins.str = ...,
+        canary: _types_pb2.CanaryStage.ValueType = ...,
+        paused_by: _builtins.str = ...,
+        unplaced_before: _builtins.int = ...,
+        is_automatic_rollback: _builtins.bool = ...,
+        restores_release: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["canary", b"canary", "completed_at_unix_ms", b"completed_at_unix_ms", "is_automatic_rollback", b"is_automatic_rollback", "kind", b"kind", "message", b"message", "paused_by", b"paused_by", "restores_release", b"restores_release", "started_at_unix_ms", b"started_at_unix_ms", "unplaced_before", b"unplaced_before"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RolloutUpdate: _TypeAlias = RolloutUpdate  # noqa: Y015
 
 @_typing.final
 class RemovedAccessRules(_message.Message):
@@ -2237,7 +2362,7 @@ Global___EarlierRuns: _TypeAlias = EarlierRuns  # noqa: Y015
 
 @_typing.final
 class RolloutEvaluation(_message.Message):
-    """The details of the leader's evaluation of a service's latest change. The result is `Service.rollout_phase`."""
+    """The details of the leader's evaluation of a service's latest change. The result is `Rollout.phase`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

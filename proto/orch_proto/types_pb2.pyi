@@ -351,7 +351,8 @@ class _UpdateStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UpdateSta
     UPDATE_STATE_ROLLBACK_PAUSED: _UpdateState.ValueType  # 5
     UPDATE_STATE_ROLLBACK_COMPLETED: _UpdateState.ValueType  # 6
 
-class UpdateState(_UpdateState, metaclass=_UpdateStateEnumTypeWrapper): ...
+class UpdateState(_UpdateState, metaclass=_UpdateStateEnumTypeWrapper):
+    """The states of Docker's `UpdateStatus`. They are derived from a Rollout for Docker's API, events and metrics."""
 
 UPDATE_STATE_UNSPECIFIED: UpdateState.ValueType  # 0
 UPDATE_STATE_UPDATING: UpdateState.ValueType  # 1
@@ -1155,6 +1156,8 @@ Global___UpdateConfig: _TypeAlias = UpdateConfig  # noqa: Y015
 
 @_typing.final
 class UpdateStatus(_message.Message):
+    """The form in which 0.2.0 stored a RolloutUpdate. Read only by the schema migration."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     STATE_FIELD_NUMBER: _builtins.int
@@ -1171,16 +1174,10 @@ class UpdateStatus(_message.Message):
     completed_at_unix_ms: _builtins.int
     message: _builtins.str
     is_automatic_rollback: _builtins.bool
-    """Whether the rollback was triggered by an update's failure action, and not by a user."""
     canary: Global___CanaryStage.ValueType
     paused_by: _builtins.str
-    """The user who has paused the update. Empty if a failure has paused it."""
     unplaced_before: _builtins.int
-    """How many replicas have no node for reasons that the update did not cause. The update can finish without that many
-    replicas.
-    """
     restores_release: _builtins.bool
-    """The update is part of the rollback of a stack."""
     def __init__(
         self,
         *,

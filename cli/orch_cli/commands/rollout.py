@@ -18,8 +18,8 @@ from orch_cli.output.waiting import Waiter, add_timeout_options, add_wait_option
 from orch_cli.workloads import find_workload, name_of
 from orch_model.services.canary import awaits_promotion, promotion_refusal
 from orch_model.services.modes import is_job, is_stopped
-from orch_model.services.releases import PAUSED, ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
+from orch_model.services.rollouts import has_paused_update, has_unfinished_update, update_state, was_rolled_back
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import UPDATE_STATE_ROLLBACK_STARTED
 
@@ -51,9 +51,9 @@ def _has_requested_rollback(service: Service, since_unix_ms: int = 0) -> bool:
 
     Such a rollback is the rollout to wait for, whereas an automatic rollback means that the rollout has failed.
     """
-    status = service.update_status
+    status = service.rollout.update
     is_earlier = 0 < status.completed_at_unix_ms < since_unix_ms
-    return status.state in ROLLBACK_STATES and not status.is_automatic_rollback and not is_earlier
+    return was_rolled_back(service) and not status.is_automatic_rollback and not is_earlier
 
 
 async def _run_status(arguments: argparse.Namespace) -> int:
@@ -73,7 +73,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             stack, command = "", f"orch service ps {name} --no-trunc"
             services = [found]
             # An automatic rollback is a failure even if it was over before this command started.
-            since_unix_ms = found.update_status.started_at_unix_ms if found.update_status.is_automatic_rollback else 0
+            since_unix_ms = found.rollout.update.started_at_unix_ms if found.rollout.update.is_automatic_rollback else 0
             rolling_back = _has_requested_rollback(found)
             updates = cluster.services.wait(
                 found, timeout_s=waiter.left_s, since_unix_ms=since_unix_ms, rolling_back=rolling_back
@@ -119,7 +119,7 @@ def _restarts_with_stack(service: Service) -> bool:
     Jobs and one-shot tasks, such as migrations, must not run again. A sidecar restarts with its main service.
     """
     runs_once = is_job(service) or service.has_completed
-    return not (runs_once or is_stopped(service) or service.rolls_with_pod or service.pending_delete)
+    return not (runs_once or is_stopped(service) or service.rollout.rolls_with_pod or service.pending_delete)
 
 
 async def _run_restart(arguments: argparse.Namespace) -> int:
@@ -153,7 +153,9 @@ async def _for_each_service(
     ``resume``, and those with an unfinished rollout for ``pause``. An error is printed, and the remaining references
     are still handled.
     """
-    states, condition = (PAUSED, "paused") if verb == "resume" else (UNFINISHED, "in progress")
+    is_selected, condition = (
+        (has_paused_update, "paused") if verb == "resume" else (has_unfinished_update, "in progress")
+    )
 
     async def handle(reference: str) -> None:
         found = await find_workload(cluster, reference)
@@ -162,7 +164,7 @@ async def _for_each_service(
             return
         name = name_of(found)
         services = await cluster.services.list(stack=name)
-        rolling = [each for each in services if each.update_status.state in states and not each.rolls_with_pod]
+        rolling = [each for each in services if is_selected(each) and not each.rollout.rolls_with_pod]
         if not rolling:
             why = f"none of its services has a rollout that is {condition}"
             advice = f"`orch stack services {name}` shows their state"
@@ -179,7 +181,7 @@ async def _run_pause(arguments: argparse.Namespace) -> int:
         async def pause(service: Service) -> None:
             paused = (await cluster.services.pause(service.id)).value
             name = name_of(paused)
-            print(f"{name}: {paused.update_status.message}; continue with `orch rollout resume {name}`", flush=True)
+            print(f"{name}: {paused.rollout.update.message}; continue with `orch rollout resume {name}`", flush=True)
 
         return await _for_each_service(cluster, arguments.references, "pause", pause)
 
@@ -192,10 +194,10 @@ async def _run_resume(arguments: argparse.Namespace) -> int:
         async def resume(service: Service) -> None:
             resumed = (await cluster.services.resume(service.id)).value
             services.append(resumed)
-            print(f"{name_of(resumed)}: {resumed.update_status.message}", flush=True)
+            print(f"{name_of(resumed)}: {resumed.rollout.update.message}", flush=True)
 
         failed = await _for_each_service(cluster, arguments.references, "resume", resume)
-        rolling_back = all(each.update_status.state == UPDATE_STATE_ROLLBACK_STARTED for each in services)
+        rolling_back = all(update_state(each) == UPDATE_STATE_ROLLBACK_STARTED for each in services)
         status = await waiter.wait_for_services(cluster, services, rolling_back=rolling_back)
         return failed or status
 
@@ -222,7 +224,7 @@ def _canaries(stack: str, services: list[Service], *, force: bool) -> list[Servi
             f"roll back with `orch stack rollback {stack}`, or continue with `orch rollout promote --force {stack}`"
         )
         raise orch.FailedPrecondition(what, f"{name_of(failing)}: {promotion_refusal(failing)}", advice)
-    main_services = (service for service in services if not service.rolls_with_pod)
+    main_services = (service for service in services if not service.rollout.rolls_with_pod)
     canaries = [service for service in main_services if awaits_promotion(service) or promotion_refusal(service)]
     if not canaries:
         why = "none of its services has a canary that awaits promotion"

@@ -83,7 +83,9 @@ async def _canary_tables(cluster: orch.Client, snapshot: orch.Snapshot, stack: s
     """
     tables = {}
     for service in snapshot.services.values():
-        can_promote = awaits_promotion(service) and not promotion_refusal(service) and not service.rolls_with_pod
+        can_promote = (
+            awaits_promotion(service) and not promotion_refusal(service) and not service.rollout.rolls_with_pod
+        )
         if can_promote and stack in ("", snapshot.stack_name(service)):
             # Only the leader has the canary's request statistics, so without a leader the table is empty.
             table = [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, service)

@@ -12,7 +12,7 @@ from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_IN_PROGRESS,
-    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_MONITORING,
     RolloutPhase,
     StackRelease,
 )
@@ -25,7 +25,7 @@ class _Entry(NamedTuple):
 
 def _status(entry: _Entry) -> str:
     phase = entry.release.phase
-    if phase == ROLLOUT_PHASE_MONITORED:
+    if phase == ROLLOUT_PHASE_MONITORING:
         phase = ROLLOUT_PHASE_IN_PROGRESS
     return enum_word(RolloutPhase, phase).replace("_", " ")
 

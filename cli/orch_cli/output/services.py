@@ -13,6 +13,7 @@ from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_command
 from orch_model.services.revisions import is_waiting
+from orch_model.services.rollouts import update_state
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_ROLLBACK_PAUSED
@@ -52,7 +53,7 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
     running = counted.running
     if is_stopped(service) and not service.reconcile_error:
         return f"{running}/0 (stopped)"
-    if service.is_skipped and not service.reconcile_error:
+    if service.rollout.is_skipped and not service.reconcile_error:
         return f"{running}/0 (completed earlier)"
     suffix = "".join(f" ({remark})" for remark in _remarks(service, counted))
     if is_between_runs(service):
@@ -71,7 +72,7 @@ def _remarks(service: Service, counted: TaskCounts) -> Iterator[str]:
     if limit := service.spec.task.placement.max_replicas_per_node:
         yield f"max {limit} per node"
     if is_waiting(service):
-        yield service.wait.message
+        yield service.rollout.wait.message
     if service.reconcile_error:
         yield f"reconcile error: {service.reconcile_error}"
 
@@ -90,8 +91,8 @@ def _task_notes(service: Service, counted: TaskCounts) -> Iterator[str]:
         yield f"{counted.stopping} stopping"
     if counted.unreachable:
         yield f"{counted.unreachable} unreachable"
-    if service.update_status.state in _PAUSES:
-        yield _PAUSES[service.update_status.state]
+    if update_state(service) in _PAUSES:
+        yield _PAUSES[update_state(service)]
 
 
 def service_rows(

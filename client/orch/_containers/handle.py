@@ -293,6 +293,6 @@ def _release_advice(service: Service) -> str:
     the sake of a container.
     """
     name = service.spec.annotations.name
-    if service.rollout_phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
+    if service.rollout.phase == ROLLOUT_PHASE_FAILED or is_paused_by_failure(service):
         return f"for the stable revision, first run: orch service rollback {name}"
     return f"to see the progress of its rollout, run: orch explain {name}"

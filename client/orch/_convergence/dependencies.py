@@ -33,7 +33,7 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
     waiting = {name for name, progress in found.items() if progress.status is ServiceConvergence.WAITING}
     for name, progress in found.items():
         # Use the leader's wait reason, because the dependency with the canary may not be part of this wait.
-        wait = by_name.get(name, Service()).wait
+        wait = by_name.get(name, Service()).rollout.wait
         is_behind_canary = name in waiting and wait.reason == WAIT_REASON_PROMOTION and wait.service not in found
         has_ready_canaries = progress.canaries is not None and progress.status is ServiceConvergence.CONVERGED
         if is_behind_canary or has_ready_canaries:

@@ -31,9 +31,9 @@ from orch_model.services.modes import (
     is_suspended,
     slot_of,
 )
-from orch_model.services.releases import PAUSED
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import MAY_COMPLETE, is_periodic
+from orch_model.services.rollouts import has_paused_update, is_rolling_forward, update_state
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
@@ -78,7 +78,7 @@ def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str,
         progress = without_tasks(service.spec.annotations.name, status, describe_schedule(service))
         return replace(progress, is_scheduled=True)
     progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
-    if service.is_skipped and service.update_status.state not in _BY_UPDATE:
+    if service.rollout.is_skipped and update_state(service) not in _BY_UPDATE:
         progress = replace(without_tasks(progress.name, ServiceConvergence.CONVERGED), is_skipped=True)
     progress = _with_counts(progress, service, tasks, down)
     if service.reconcile_error:
@@ -180,7 +180,7 @@ class _Replicas:
 
 
 def _sort_replicas(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> _Replicas:
-    state = service.update_status.state
+    state = update_state(service)
     live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
     ended = [task for task in tasks if task.desired_state > TASK_STATE_RUNNING]
     if state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
@@ -211,7 +211,7 @@ def _evaluate_replicas(service: Service, tasks: Sequence[Task], down: Mapping[st
         reason, failing = _permanent_failure(replicas.exhausted)
     if counted is None:
         status = ServiceConvergence.WORKING
-    elif service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
+    elif update_state(service) == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
         is_broken = replicas.exhausted or any(_is_broken(task, replicas.ended) for task in replicas.live)
         status = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
     elif awaits_promotion(service) and _is_canary_settled(service, replicas, desired):
@@ -272,7 +272,7 @@ def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> b
         return False
     # The exact number is unknown here: paused nodes count as desired but get no canary, and a sidecar has as many
     # canaries as its main service.
-    if is_global(service) or service.rolls_with_pod:
+    if is_global(service) or service.rollout.rolls_with_pod:
         return canaries > 0 or desired == 0
     if canaries != wanted:
         return False
@@ -320,7 +320,7 @@ def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
 
 
 def _status(service: Service, replicas: _Replicas, desired: int) -> ServiceConvergence:
-    state = service.update_status.state
+    state = update_state(service)
     if state in _BY_UPDATE:
         return _BY_UPDATE[state]
     if is_waiting(service):
@@ -341,11 +341,11 @@ def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bo
     """Returns whether a service lacks only nodes: all its tasks exist, and those not yet running cannot be placed."""
     awaited = replicas.live
     tolerated = 0
-    if service.update_status.state == UpdateState.UPDATE_STATE_UPDATING and not has_canary(service):
+    if is_rolling_forward(service) and not has_canary(service):
         # An old task without a node is no obstacle to the rollout that will replace it.
         awaited = replicas.current
         # The rollout also tolerates as many unplaced replicas as the previous revision would have had.
-        tolerated = service.update_status.unplaced_before
+        tolerated = service.rollout.update.unplaced_before
     missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
     return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired
 
@@ -355,12 +355,12 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
 
     Either string is empty if there is no explanation or no failed task.
     """
-    if is_waiting(service) and service.update_status.state not in PAUSED:
-        return service.wait.message, ""
-    if service.update_status.state in _BY_UPDATE:
+    if is_waiting(service) and not has_paused_update(service):
+        return service.rollout.wait.message, ""
+    if update_state(service) in _BY_UPDATE:
         failed = _newest_failure(ended, None)
-        reason = service.update_status.message or "the update did not succeed"
-        is_paused = _BY_UPDATE[service.update_status.state] is ServiceConvergence.PAUSED
+        reason = service.rollout.update.message or "the update did not succeed"
+        is_paused = _BY_UPDATE[update_state(service)] is ServiceConvergence.PAUSED
         # Name only the task that caused it: after a pause that task has the current spec, and after a rollback it has
         # the abandoned spec.
         if failed and failed.status.error and is_current(failed, service) == is_paused:

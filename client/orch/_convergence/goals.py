@@ -21,16 +21,16 @@ from orch_model.services.rebalance_moves import ARRIVING, QUEUED, describe, is_m
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_new_revision
 from orch_model.services.rollout_warnings import rollout_warnings
+from orch_model.services.rollouts import update_state
 from orch_model.services.task_counts import is_on_node
 from orch_model.services.vacancies import is_current
 from orch_proto import defaults
 from orch_proto.control_pb2 import PlannedMove
-from orch_proto.objects_pb2 import ROLLOUT_PHASE_MONITORED, ROLLOUT_PHASE_SUCCEEDED, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_MONITORING, ROLLOUT_PHASE_SUCCEEDED, RolloutUpdate, Service, Task
 from orch_proto.types_pb2 import (
     TASK_STATE_REMOVE,
     TASK_STATE_RUNNING,
     TASK_STATE_SHUTDOWN,
-    UPDATE_STATE_COMPLETED,
     UPDATE_STATE_PAUSED,
     UPDATE_STATE_ROLLBACK_COMPLETED,
 )
@@ -99,10 +99,13 @@ class Goal:
         return self._without_old_rollback(stored), tasks
 
     def _without_old_rollback(self, service: Service) -> Service:
-        status = service.update_status
-        if status.state == UPDATE_STATE_ROLLBACK_COMPLETED and 0 < status.completed_at_unix_ms < self.since_unix_ms:
+        status = service.rollout.update
+        if (
+            update_state(service) == UPDATE_STATE_ROLLBACK_COMPLETED
+            and 0 < status.completed_at_unix_ms < self.since_unix_ms
+        ):
             service = copy.deepcopy(service)
-            service.update_status.state = UPDATE_STATE_COMPLETED
+            service.rollout.update.kind = RolloutUpdate.KIND_UPDATE
         return service
 
 
@@ -111,12 +114,12 @@ class ScaleGoal(Goal):
 
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         is_paused_or_waiting = has_fallback(stored) and (
-            is_waiting(stored) or stored.update_status.state == UPDATE_STATE_PAUSED
+            is_waiting(stored) or update_state(stored) == UPDATE_STATE_PAUSED
         )
         if not is_paused_or_waiting or is_job(stored):
             return super()._view(stored, tasks)
         service = without_new_revision(stored)
-        service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # the stored status is about the new revision
+        service.rollout.phase = ROLLOUT_PHASE_SUCCEEDED  # the stored status is about the new revision
         if has_canary(stored):
             _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
             if are_additional:
@@ -176,7 +179,7 @@ class DrainGoal(Goal):
         service = Service(
             id=stored.id, spec=stored.spec, spec_version=stored.spec_version, reconcile_error=stored.reconcile_error
         )
-        service.rollout_phase = ROLLOUT_PHASE_SUCCEEDED  # Ignore the result of the service's last rollout.
+        service.rollout.phase = ROLLOUT_PHASE_SUCCEEDED  # Ignore the result of the service's last rollout.
         service.idle_since_unix_ms = stored.idle_since_unix_ms
         service.stopped_since_unix_ms = stored.stopped_since_unix_ms
         service.spec.ClearField("depends_on")
@@ -185,7 +188,7 @@ class DrainGoal(Goal):
         replicas = desired_tasks(stored) or 0
         _, are_additional = canary_count(stored, replicas)
         # A sidecar's canary settings are those of its main service, so infer the answer from the tasks.
-        if stored.rolls_with_pod:
+        if stored.rollout.rolls_with_pod:
             are_additional = len({(task.slot, task.spec_version) for task in tasks if _is_live(task)}) >= 2 * replicas
         if has_canary(stored) and not is_global(stored) and are_additional:
             # Additional canaries share the slots of the stable tasks. Here they count as further replicas.
@@ -266,9 +269,9 @@ def _is_about_to_succeed(state: StackState, awaited: Sequence[ServiceProgress]) 
     This requires that all `awaited` services have converged, and that no rollout of the release is unfinished or has
     failed.
     """
-    phases = {service.rollout_phase for service in state.services.values() if is_in_release(service)}
+    phases = {service.rollout.phase for service in state.services.values() if is_in_release(service)}
     has_converged = all(each.status is ServiceConvergence.CONVERGED for each in awaited)
-    return has_converged and phases <= {ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED}
+    return has_converged and phases <= {ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORING}
 
 
 def _refills_slots(service: Service) -> bool:

@@ -62,7 +62,9 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
     for service in services:
         name = service.spec.annotations.name
         # Such a sidecar was added by a release that its target has rolled back.
-        waits_for_target = service.wait.reason == WAIT_REASON_SIDECAR_TARGET and service.wait.service in own
+        waits_for_target = (
+            service.rollout.wait.reason == WAIT_REASON_SIDECAR_TARGET and service.rollout.wait.service in own
+        )
         if waits_for_target and name in own and not own[name].running:
             own[name] = replace(own[name], status=ServiceConvergence.ROLLED_BACK)
     while True:
@@ -72,7 +74,7 @@ def apply_pods(services: Sequence[Service], own: Mapping[str, ServiceProgress]) 
             break
         own |= blocked  # These members may block the services that depend on them, which may in turn block other pods.
     # Report canaries only for the main service, because a single command promotes the whole pod.
-    sidecars = {each.spec.annotations.name for each in services if each.rolls_with_pod}
+    sidecars = {each.spec.annotations.name for each in services if each.rollout.rolls_with_pod}
     return [replace(each, canaries=None) if each.name in sidecars else each for each in found.values()]
 
 

@@ -11,7 +11,7 @@ from orch._convergence.evaluation import NONE_DOWN, evaluate_services, short_nam
 from orch._convergence.pods import apply_pods
 from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
-from orch_model.services.releases import ROLLBACK_STATES, request_failure
+from orch_model.services.releases import request_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.rollout_status import (
     MAY_COMPLETE,
@@ -23,6 +23,7 @@ from orch_model.services.rollout_status import (
     monitor_period_ms,
     start_evaluation,
 )
+from orch_model.services.rollouts import UNDECIDED, RolloutEvent, transition, was_rolled_back
 from orch_model.services.task_counts import is_stopping
 from orch_model.services.vacancies import is_current
 from orch_proto import defaults
@@ -30,7 +31,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Service, Task
 
-_WORKED: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORED)
+_WORKED: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORING)
 #: The states that are derived from counting tasks, and that the rollout status may therefore override. The other states
 #: already reflect what the leader has stored.
 _COUNTED: Final = (
@@ -112,7 +113,7 @@ class RolloutStatusReader:
                 continue
             inputs = RolloutInputs(service, tasks.get(service.id, ()), down.__contains__, now_ms + clock.offset_ms)
             progress = self._with_crashes(found[service.spec.annotations.name], inputs)
-            if progress.status in _COUNTED and service.update_status.state not in ROLLBACK_STATES:
+            if progress.status in _COUNTED and not was_rolled_back(service):
                 progress = _with_rollout_status(progress, self._rollout_status(inputs), inputs)
                 progress = replace(progress, unfinished=self._is_unfinished(inputs))
             found[progress.name] = progress
@@ -121,14 +122,16 @@ class RolloutStatusReader:
     def _rollout_status(self, inputs: RolloutInputs) -> RolloutStatus:
         service = inputs.service
         # The leader does not evaluate rollouts for standalone containers.
-        if service.rollout_phase not in _WORKED and not is_standalone(service):
-            return RolloutStatus(service.rollout_phase, service.evaluation.cause, service.evaluation.task_id)
+        if service.rollout.phase not in _WORKED and not is_standalone(service):
+            return RolloutStatus(
+                service.rollout.phase, service.rollout.evaluation.cause, service.rollout.evaluation.task_id
+            )
         # The leader has finished evaluating the rollout, but a drain or a later wait needs to know whether the service
         # works now. Apply the leader's rules to a copy of the service to find out.
         service = copy.deepcopy(service)
-        if service.evaluation.since_unix_ms < self._since_unix_ms:
+        if service.rollout.evaluation.since_unix_ms < self._since_unix_ms:
             start_evaluation(service, self._since_unix_ms)
-        service.ClearField("rollout_phase")
+        transition(service, RolloutEvent.RESTARTED)
         status = evaluate_rollout(replace(inputs, service=service))
         # Ignore the progress deadline, which applies only to real rollouts. A drain may take longer than that to stop
         # the old task.
@@ -167,7 +170,7 @@ def _changed_ms(task: Task) -> int:
 def _with_rollout_status(progress: ServiceProgress, status: RolloutStatus, inputs: RolloutInputs) -> ServiceProgress:
     if status.phase == objects.ROLLOUT_PHASE_FAILED:
         return _as_failure(progress, status, inputs)
-    if status.phase == objects.ROLLOUT_PHASE_IN_PROGRESS:
+    if status.phase in UNDECIDED:
         return _as_undecided(progress, inputs)
     # The missing tasks have finished their work, or the stack file tolerates their failure.
     is_complete = status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and progress.achieved < progress.desired

@@ -6,6 +6,7 @@ import posixpath
 
 from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
+from orch_model.services.rollouts import is_rolling_forward
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import CAUSE_UNPLACED, ROLLOUT_PHASE_FAILED, Service, Task
@@ -17,13 +18,12 @@ def has_canary(service: Service) -> bool:
 
     The canaries may have failed.
     """
-    return service.update_status.canary in (types.CANARY_STAGE_STARTING, types.CANARY_STAGE_WAITING)
+    return service.rollout.update.canary in (types.CANARY_STAGE_STARTING, types.CANARY_STAGE_WAITING)
 
 
 def awaits_promotion(service: Service) -> bool:
     """Returns whether a service's canaries have started and wait to be promoted, with the update not paused."""
-    status = service.update_status
-    return status.canary == types.CANARY_STAGE_WAITING and status.state == types.UPDATE_STATE_UPDATING
+    return service.rollout.update.canary == types.CANARY_STAGE_WAITING and is_rolling_forward(service)
 
 
 def promotion_refusal(service: Service) -> str:
@@ -36,10 +36,10 @@ def promotion_refusal(service: Service) -> str:
     if fails_requests(service):
         return request_failure(service)
     if is_paused_by_failure(service):
-        return service.update_status.message
-    if service.evaluation.cause == CAUSE_UNPLACED:
+        return service.rollout.update.message
+    if service.rollout.evaluation.cause == CAUSE_UNPLACED:
         return "no node can run its canary"
-    return "a canary has failed" if service.rollout_phase == ROLLOUT_PHASE_FAILED else ""
+    return "a canary has failed" if service.rollout.phase == ROLLOUT_PHASE_FAILED else ""
 
 
 def is_canary(task: Task, service: Service) -> bool:

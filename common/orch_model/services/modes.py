@@ -27,7 +27,7 @@ def is_global(service: Service) -> bool:
 
 def desired_tasks(service: Service) -> int | None:
     """Returns the desired number of tasks or job completions; None until a global service's nodes are counted."""
-    if service.is_skipped or (is_stopped(service) and not is_job(service)):
+    if service.rollout.is_skipped or (is_stopped(service) and not is_job(service)):
         return 0
     if service.spec.mode.HasField("replicated_job"):
         return service.spec.mode.replicated_job.total_completions

@@ -11,29 +11,21 @@ from typing import Final
 from orch_model.services import effects
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back, has_fallback, is_waiting
+from orch_model.services.rollouts import has_paused_update, has_unfinished_update, was_rolled_back
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
-    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_MONITORING,
     ROLLOUT_PHASE_SUCCEEDED,
     Service,
     Stack,
     StackRelease,
 )
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import EndpointMode, UpdateConfig, UpdateState
+from orch_proto.types_pb2 import EndpointMode, UpdateConfig
 
-ROLLING: Final = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
-PAUSED: Final = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
-UNFINISHED: Final = (*ROLLING, *PAUSED)
-ROLLBACK_STATES: Final = (
-    UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
-    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
-    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
-)
 #: The fields of a service in which the leader keeps its own records. A change to them does not count as an update.
 RECORD_FIELDS: Final = (
-    "rollout_phase",
-    "evaluation",
+    "rollout",
     "stable_revision",
     "previous",
     "has_completed",
@@ -41,7 +33,7 @@ RECORD_FIELDS: Final = (
     "certificates",
     "failing_routes",
 )
-_SUCCESSFUL: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
+_SUCCESSFUL: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORING)
 
 
 def effective_config(service: Service) -> UpdateConfig:
@@ -49,9 +41,9 @@ def effective_config(service: Service) -> UpdateConfig:
 
     The rollback config applies while a rollback is unfinished.
     """
-    state = service.update_status.state
-    is_rollback = state in ROLLBACK_STATES or (service.update_status.restores_release and _has_rollback_config(service))
-    return service.spec.rollback if is_rollback and state in UNFINISHED else service.spec.update
+    restores_release = service.rollout.update.restores_release and _has_rollback_config(service)
+    is_rollback = was_rolled_back(service) or restores_release
+    return service.spec.rollback if is_rollback and has_unfinished_update(service) else service.spec.update
 
 
 def _has_rollback_config(service: Service) -> bool:
@@ -67,7 +59,7 @@ def is_paused_by_failure(service: Service) -> bool:
 
     The next deploy retries such an update, but does not undo a user's pause.
     """
-    return service.update_status.state in PAUSED and not service.update_status.paused_by
+    return has_paused_update(service) and not service.rollout.update.paused_by
 
 
 def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
@@ -76,9 +68,9 @@ def active_specs(service: Service) -> tuple[ServiceSpec, ...]:
     The previous revision is included while a rollout is unfinished or waiting. Unlike `serving_specs`, this includes a
     revision that is being rolled back.
     """
-    is_unfinished = service.update_status.state in UNFINISHED or is_waiting(service)
+    is_unfinished = has_unfinished_update(service) or is_waiting(service)
     # If a pod's main service was renamed, it has no update in progress, but the sidecar's previous revision still runs.
-    is_unfinished |= service.rolls_with_pod and has_fallback(service)
+    is_unfinished |= service.rollout.rolls_with_pod and has_fallback(service)
     return (service.spec, service.previous.spec) if is_unfinished and service.HasField("previous") else (service.spec,)
 
 
@@ -92,7 +84,7 @@ def compared_revisions(service: Service) -> tuple[int, int]:
 
 def has_new_revision(service: Service) -> bool:
     """Returns whether a service has a running or paused update to a new revision, with a stable one to return to."""
-    is_updating = service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_PAUSED)
+    is_updating = has_unfinished_update(service) and not was_rolled_back(service)
     return is_updating and has_fallback(service) and not service.pending_delete
 
 
@@ -116,7 +108,7 @@ def endpoint_mode(service: Service) -> EndpointMode.ValueType:
 
 def fails_requests(service: Service) -> bool:
     """Returns whether error-rate analysis has marked a service's current revision as failed."""
-    return service.evaluation.cause == CAUSE_FAILING_REQUESTS
+    return service.rollout.evaluation.cause == CAUSE_FAILING_REQUESTS
 
 
 def request_failure(service: Service) -> str:
@@ -124,9 +116,9 @@ def request_failure(service: Service) -> str:
 
     The message compares the new revision with the stable revision, and remains available after the rollback.
     """
-    if not service.evaluation.HasField("figures"):
+    if not service.rollout.evaluation.HasField("figures"):
         return ""
-    figures = service.evaluation.figures
+    figures = service.rollout.evaluation.figures
     return (
         f"the new revision failed {figures.errors} of {figures.requests} requests, "
         f"and the stable revision {figures.stable_errors} of {figures.stable_requests}"

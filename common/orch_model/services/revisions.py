@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from orch_model.services import effects
 from orch_model.services.modes import is_job
+from orch_model.services.rollouts import forget_update, set_wait
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, WAIT_REASON_DATA, Revision, Service, Task
 
 #: A revision, or a service that represents its latest revision. Both types have `spec` and `spec_version`.
@@ -33,7 +34,7 @@ def can_roll_back(service: Service) -> bool:
 
 def is_waiting(service: Service) -> bool:
     """Returns whether a service's latest revision, or a job's run, is blocked, for example by a dependency."""
-    return service.HasField("wait")
+    return service.rollout.HasField("wait")
 
 
 def waits_for_data(service: Service) -> bool:
@@ -41,7 +42,7 @@ def waits_for_data(service: Service) -> bool:
 
     The previous revision keeps serving meanwhile, even during a rollback.
     """
-    return service.wait.reason == WAIT_REASON_DATA
+    return service.rollout.wait.reason == WAIT_REASON_DATA
 
 
 def belongs_to(task: Task, revision: AnyRevision) -> bool:
@@ -67,6 +68,7 @@ def without_new_revision(service: Service) -> Service:
     view.revision = service.previous.number
     if not is_job(service):  # a job's `spec_version` counts its runs, so it stays
         view.spec_version = service.previous.spec_version
-    for name in ("previous", "update_status", "wait"):
-        view.ClearField(name)
+    view.ClearField("previous")
+    forget_update(view)
+    set_wait(view, None)
     return view

@@ -28,9 +28,19 @@ from orch_model.services.modes import (
     routes_to_tasks,
     slot_of,
 )
-from orch_model.services.releases import PAUSED, ROLLING, effective_config, fails_requests, has_new_revision
+from orch_model.services.releases import effective_config, fails_requests, has_new_revision
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
+from orch_model.services.rollouts import (
+    TRANSITIONS,
+    RolloutEvent,
+    has_paused_update,
+    has_running_update,
+    is_rolling_forward,
+    next_phase,
+    transition,
+    update_state,
+)
 from orch_model.services.vacancies import has_finished_its_work, is_current, is_unplaced, not_restarted
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -89,17 +99,26 @@ class _Unproven:
     due_at_ms: int = 0
 
 
+def status_after(service: Service, event: RolloutEvent, cause: Cause.ValueType = objects.CAUSE_NONE) -> RolloutStatus:
+    """Returns the status that a service's rollout has after an event."""
+    return RolloutStatus(next_phase(service, event), cause)
+
+
 def start_evaluation(service: Service, now_ms: int) -> None:
     """Resets a service's rollout status, so that the service is evaluated again. Earlier crashes do not count."""
-    service.ClearField("rollout_phase")
+    transition(service, RolloutEvent.RESTARTED)
     evaluation = objects.RolloutEvaluation(since_unix_ms=now_ms)
-    if service.evaluation.old_service_id and service.spec.endpoint.routes and not service.HasField("stable_revision"):
+    if (
+        service.rollout.evaluation.old_service_id
+        and service.spec.endpoint.routes
+        and not service.HasField("stable_revision")
+    ):
         # This service takes over a route from an old service, which may be gone by now. Keep its request figures,
         # because there is no other baseline for error-rate analysis.
-        evaluation.old_service_id = service.evaluation.old_service_id
-        evaluation.baseline_requests = service.evaluation.baseline_requests
-        evaluation.baseline_errors = service.evaluation.baseline_errors
-    service.evaluation.CopyFrom(evaluation)
+        evaluation.old_service_id = service.rollout.evaluation.old_service_id
+        evaluation.baseline_requests = service.rollout.evaluation.baseline_requests
+        evaluation.baseline_errors = service.rollout.evaluation.baseline_errors
+    service.rollout.evaluation.CopyFrom(evaluation)
 
 
 def start_evaluation_after_scaling(service: Service, now_ms: int) -> None:
@@ -110,10 +129,10 @@ def start_evaluation_after_scaling(service: Service, now_ms: int) -> None:
     """
     if fails_requests(service):
         return
-    figures = deepcopy(service.evaluation.figures)
+    figures = deepcopy(service.rollout.evaluation.figures)
     start_evaluation(service, now_ms)
     if figures.requests:
-        service.evaluation.figures.CopyFrom(figures)
+        service.rollout.evaluation.figures.CopyFrom(figures)
 
 
 def needs_error_rate_analysis(service: Service) -> bool:
@@ -121,7 +140,7 @@ def needs_error_rate_analysis(service: Service) -> bool:
 
     That requires routes to its tasks, and that its canaries were not promoted by force.
     """
-    is_forced = service.update_status.canary == types.CANARY_STAGE_FORCED
+    is_forced = service.rollout.update.canary == types.CANARY_STAGE_FORCED
     return has_new_revision(service) and routes_to_tasks(service.spec) and not is_forced
 
 
@@ -134,16 +153,17 @@ def evaluate_rollout(inputs: RolloutInputs) -> RolloutStatus:
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
     # A scheduled job succeeds at once, because each of its runs has its own result.
-    if service.is_skipped or (is_scheduled(service) and not has_waiting_revision):
-        return RolloutStatus(objects.ROLLOUT_PHASE_SUCCEEDED)
-    if service.update_status.state in PAUSED:
+    if service.rollout.is_skipped or (is_scheduled(service) and not has_waiting_revision):
+        return status_after(service, RolloutEvent.SUCCEEDED)
+    if has_paused_update(service):
         return RolloutStatus(
-            objects.ROLLOUT_PHASE_PAUSED, service.evaluation.cause if fails_requests(service) else objects.CAUSE_NONE
+            objects.ROLLOUT_PHASE_PAUSED,
+            service.rollout.evaluation.cause if fails_requests(service) else objects.CAUSE_NONE,
         )
     if fails_requests(service):  # healthy tasks do not disprove failing requests
-        return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, service.evaluation.cause)
+        return status_after(service, RolloutEvent.FAILED, service.rollout.evaluation.cause)
     if is_waiting(service) or desired is None:
-        return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
+        return status_after(service, RolloutEvent.RESTARTED)
     return _evaluate_slots(inputs, desired)
 
 
@@ -157,19 +177,20 @@ def _evaluate_slots(inputs: RolloutInputs, desired: int) -> RolloutStatus:
         unproven = [slot for slot in unproven if slot.cause not in _FAILURES]
     if has_canary(service):
         if awaits_promotion(service) and not unproven:
-            return RolloutStatus(objects.ROLLOUT_PHASE_CANARY)
+            return status_after(service, RolloutEvent.CANARIES_PROVEN)
     elif proven >= desired:
-        is_compared_with_old_service = service.evaluation.old_service_id and not failed
+        is_compared_with_old_service = service.rollout.evaluation.old_service_id and not failed
         # Error-rate analysis can still fail the revision.
         if needs_error_rate_analysis(service) or is_compared_with_old_service:
-            return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
-        is_rolling = service.update_status.state in ROLLING
-        return RolloutStatus(objects.ROLLOUT_PHASE_MONITORED if is_rolling else objects.ROLLOUT_PHASE_SUCCEEDED)
+            return status_after(service, RolloutEvent.RESTARTED)
+        return status_after(
+            service, RolloutEvent.TASKS_PROVEN if has_running_update(service) else RolloutEvent.SUCCEEDED
+        )
     return _unproven_status(service, unproven)
 
 
 def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutStatus:
-    if service.update_status.state in ROLLING and not has_canary(service):
+    if has_running_update(service) and not has_canary(service):
         # The running update handles these slots itself, and may still have work to do in other slots.
         slots = [slot for slot in slots if slot.cause not in (objects.CAUSE_NOT_RESTARTED, objects.CAUSE_OVERDUE)]
     worst = min(slots, key=lambda slot: _RANKS.index(slot.cause), default=_Unproven(objects.CAUSE_NONE))
@@ -177,15 +198,18 @@ def _unproven_status(service: Service, slots: Sequence[_Unproven]) -> RolloutSta
     all_last_at_ms = max((slot.lasts_at_ms for slot in slots), default=0)
     review_at_ms = min(filter(None, (all_last_at_ms, *(slot.due_at_ms for slot in slots))), default=None)
     if worst.cause in _FAILURES:
-        return RolloutStatus(objects.ROLLOUT_PHASE_FAILED, worst.cause, worst.task_id, review_at_ms)
-    if service.rollout_phase == objects.ROLLOUT_PHASE_FAILED:
-        return RolloutStatus(service.rollout_phase, service.evaluation.cause, service.evaluation.task_id, review_at_ms)
-    has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
-    was_good = has_worked or service.rollout_phase == objects.ROLLOUT_PHASE_CANARY
-    if was_good and worst.cause != objects.CAUSE_RESTARTING:
-        # Waking from idle, autoscaling and drains start tasks too, but cast no doubt on the revision.
-        return RolloutStatus(service.rollout_phase, review_at_ms=review_at_ms)
-    return RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS, worst.cause, worst.task_id, review_at_ms)
+        event = RolloutEvent.FAILED
+    elif worst.cause == objects.CAUSE_RESTARTING:
+        event = RolloutEvent.TASK_CRASHED
+    elif service.rollout.phase == objects.ROLLOUT_PHASE_SUCCEEDED and not is_stable(service):
+        event = RolloutEvent.RESTARTED  # The revision succeeded without any task, so these are its first.
+    else:
+        event = RolloutEvent.TASK_STARTING
+    if service.rollout.phase in TRANSITIONS[event].sources:
+        return RolloutStatus(next_phase(service, event), worst.cause, worst.task_id, review_at_ms)
+    return RolloutStatus(
+        service.rollout.phase, service.rollout.evaluation.cause, service.rollout.evaluation.task_id, review_at_ms
+    )
 
 
 def _tolerates(service: Service, failed: int, desired: int) -> bool:
@@ -193,9 +217,9 @@ def _tolerates(service: Service, failed: int, desired: int) -> bool:
 
     The update then succeeds despite those slots.
     """
-    if not service.update_status.state or has_canary(service) or failed >= desired:
+    if not update_state(service) or has_canary(service) or failed >= desired:
         return False
-    if 0 < service.update_status.completed_at_unix_ms < service.evaluation.since_unix_ms:
+    if 0 < service.rollout.update.completed_at_unix_ms < service.rollout.evaluation.since_unix_ms:
         return False  # This evaluation is of a later change than the update, such as scaling.
     return failed / desired <= effective_config(service).max_failure_ratio
 
@@ -225,7 +249,7 @@ def has_lasted(task: Task, service: Service, now_ms: int) -> bool:
     """
     if not _is_up(task):
         return False
-    follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.evaluation.since_unix_ms
+    follows_crash = task.restart_count and task.meta.created_at_unix_ms > service.rollout.evaluation.since_unix_ms
     if task.status.health.state == types.HEALTH_STATE_HEALTHY and not follows_crash and not _is_watched_longer(service):
         return True
     return now_ms >= task.running_since_unix_ms + monitor_period_ms(service)
@@ -235,7 +259,7 @@ def _is_watched_longer(service: Service) -> bool:
     """Returns whether a service's tasks must run for the whole monitor period even if they are healthy."""
     if has_canary(service):
         return False  # a canary is monitored until its promotion anyway
-    if service.update_status.state == types.UPDATE_STATE_UPDATING:
+    if is_rolling_forward(service):
         return True
     if is_stable(service):
         return False
@@ -281,7 +305,7 @@ def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
             done, exhausted = not_restarted(service, [], tasks)
             proven += len(done)
             unproven += [_Unproven(objects.CAUSE_NOT_RESTARTED, task.id) for task in exhausted]
-        elif live and is_global(service) and service.update_status.state not in ROLLING:
+        elif live and is_global(service) and not has_running_update(service):
             proven += 1  # the update has skipped a node that accepts no new tasks
     return proven, unproven
 
@@ -305,7 +329,7 @@ def _examine(task: Task, slot_tasks: Sequence[Task], inputs: RolloutInputs) -> _
         cause, task_id = objects.CAUSE_UNPLACED, task.id
     if lasts_at_ms:
         return _Unproven(cause, task_id, lasts_at_ms)
-    since_ms = max(task.meta.created_at_unix_ms or now_ms, service.evaluation.since_unix_ms)
+    since_ms = max(task.meta.created_at_unix_ms or now_ms, service.rollout.evaluation.since_unix_ms)
     due_at_ms = since_ms + progress_deadline_ms(effective_config(service))
     if now_ms >= due_at_ms:
         return _Unproven(objects.CAUSE_OVERDUE, task.id)
@@ -328,14 +352,14 @@ def _is_crash_loop(replacement: Task, inputs: RolloutInputs) -> bool:
     creation time is taken as the time at which its predecessor crashed.
     """
     service = inputs.service
-    evaluation = service.evaluation
+    evaluation = service.rollout.evaluation
     crashed_ms = replacement.meta.created_at_unix_ms or inputs.now_ms
     is_earlier = crashed_ms <= evaluation.since_unix_ms
     is_excused = crashed_ms <= evaluation.excused_until_unix_ms
     free_restarts = defaults.RESTART_BACKOFF_FREE if is_job(service) else 1
     if replacement.restart_count > free_restarts and not (is_earlier or is_excused):
         return True
-    if replacement.desired_state >= types.TASK_STATE_RUNNING or service.update_status.state in ROLLING:
+    if replacement.desired_state >= types.TASK_STATE_RUNNING or has_running_update(service):
         return False  # The task has no restart delay left, or the update's failure action decides.
     longest_ms = defaults.DEPLOY_STARTUP_WAIT_MS if is_excused else defaults.DEPLOY_RESTART_WAIT_MS
     return replacement.not_before_unix_ms - max(crashed_ms, evaluation.since_unix_ms) > longest_ms

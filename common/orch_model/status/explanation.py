@@ -1,6 +1,7 @@
 """Implements `orch explain`: explains what led to the state of one object, and what the object waits for.
 
 An explanation has three parts. The past comes from the events of the object and of related objects. The present comes
+from orch_model.services.rollouts import was_rolled_back, has_running_update
 from its tasks. The problems are those from `orch status` that concern the object.
 """
 
@@ -310,7 +311,7 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
             if service.pending_delete
             else "is pending removal until its stack's release has succeeded"
         )
-    if service.is_skipped:
+    if service.rollout.is_skipped:
         return "counts as completed: a rollback has restored it without running it again"
     if is_dormant(service):
         return _dormant_state(service)
@@ -332,7 +333,7 @@ def _dormant_state(service: Service) -> str:
 
 def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
     if is_waiting(service):
-        yield Step(0, WARNING, f"{service.spec.annotations.name} {service.wait.message}")
+        yield Step(0, WARNING, f"{service.spec.annotations.name} {service.rollout.wait.message}")
     if target := sidecar_target(service.spec.task):
         yield Step(0, DETAIL, f"it runs one task beside each task of {target}, whose network it shares")
     peers = (each.spec for each in snapshot.services.values() if each.stack_id == service.stack_id)
@@ -351,8 +352,8 @@ def _service_steps(snapshot: Snapshot, service: Service) -> Iterator[Step]:
 
 def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) -> Iterator[Step]:
     """Yields explanation steps for a service's running update or rollback: its progress and pending deadlines."""
-    status = service.update_status
-    if status.state not in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED):
+    status = service.rollout.update
+    if not has_running_update(service):
         return
     if is_stopped(service):
         yield Step(0, CHANGE, "its release continues when it is started")
@@ -360,7 +361,7 @@ def _rollout_steps(snapshot: Snapshot, service: Service, tasks: Sequence[Task]) 
     if awaits_promotion(service):
         yield Step(0, CHANGE, status.message)
         return
-    is_update = status.state == types.UPDATE_STATE_UPDATING
+    is_update = not was_rolled_back(service)
     noun = "update" if is_update else "rollback"
     config = service.spec.update if is_update else service.spec.rollback
     done = count_tasks(service, tasks, snapshot.down).up_to_date

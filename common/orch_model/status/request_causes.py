@@ -140,7 +140,7 @@ def likely_dependencies(service: Service, members: Sequence[Service], stack: str
 
 def is_scaled_to_zero(service: Service) -> bool:
     """Returns whether a replicated service is set to 0 replicas, as opposed to being idle, skipped or stopped."""
-    is_resting = service.idle_since_unix_ms or service.is_skipped or is_stopped(service)
+    is_resting = service.idle_since_unix_ms or service.rollout.is_skipped or is_stopped(service)
     return service.spec.mode.HasField("replicated") and not desired_tasks(service) and not is_resting
 
 

@@ -29,10 +29,11 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.pods import sidecar_target, target_chain
-from orch_model.services.releases import PAUSED, fails_requests
+from orch_model.services.releases import fails_requests
 from orch_model.services.restart import uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
 from orch_model.services.rollout_status import last_exit
+from orch_model.services.rollouts import has_paused_update, was_rolled_back
 from orch_model.services.standalone_runs import should_run
 from orch_model.services.vacancies import has_finished_its_work, is_unplaced, not_restarted
 from orch_model.status import service_wording
@@ -125,7 +126,7 @@ def _link_paused_pods(services: Iterable[Service], found: Mapping[str, list[Clus
 
     That cause is a member's own problem, or else the pause of the pod's main service.
     """
-    paused = {each.spec.annotations.name: each.spec for each in services if each.update_status.state in PAUSED}
+    paused = {each.spec.annotations.name: each.spec for each in services if has_paused_update(each)}
     pods: dict[str, list[ClusterProblem]] = {}
     for name, spec in paused.items():
         main = [name, *target_chain(spec, paused)][-1]
@@ -169,7 +170,7 @@ class _Check:
         """Returns the service's problems, one for each distinct cause. A problem with its update comes last."""
         if self.service.reconcile_error:
             return [self._problem(service_wording.reconcile_error(self.service))]
-        if self.service.pending_delete or self.service.is_skipped or is_stopped(self.service):
+        if self.service.pending_delete or self.service.rollout.is_skipped or is_stopped(self.service):
             return []
         by_topic: dict[str, Finding] = {}
         for finding in (
@@ -298,7 +299,7 @@ class _Check:
 
         Only kills since the last update count, because that update may have raised the memory limit.
         """
-        since_ms = max(self._now_ms - defaults.STATUS_RECENT_MS, self.service.update_status.started_at_unix_ms)
+        since_ms = max(self._now_ms - defaults.STATUS_RECENT_MS, self.service.rollout.update.started_at_unix_ms)
         # The time and number of kills, by task ID. Events supply the kills of tasks that no longer exist.
         kills = {key: (at_ms, 1) for key, at_ms in self._snapshot.memory_kills.get(self.name, {}).items()}
         for task in self._tasks:
@@ -433,7 +434,11 @@ class _Check:
             cause = f"{target} was removed"
             advice = "Deploy both again, or remove this service."
             return Finding(
-                _LOST_MAIN_SERVICE, "has lost its main service", cause, advice, since_unix_ms=service.wait.since_unix_ms
+                _LOST_MAIN_SERVICE,
+                "has lost its main service",
+                cause,
+                advice,
+                since_unix_ms=service.rollout.wait.since_unix_ms,
             )
         may_lack_tasks = is_waiting(service) or is_job(service)
         if may_lack_tasks or len(self._live) >= self._expected_tasks():
@@ -458,15 +463,14 @@ class _Check:
 
     def _check_update(self, caused_by: str) -> Finding | None:
         service = self.service
-        status = service.update_status
+        status = service.rollout.update
         if waits_for_data(service):
             return service_wording.away_from_data(service)
         if fails_requests(service):
             return service_wording.failing_requests(service)
-        if status.state in PAUSED:
+        if has_paused_update(service):
             return self._paused_update(caused_by)
-        is_rollback = status.state in (types.UPDATE_STATE_ROLLBACK_STARTED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
-        if not (is_rollback and status.is_automatic_rollback):
+        if not (was_rolled_back(service) and status.is_automatic_rollback):
             return None
         stack = self._snapshot.stacks.get(service.stack_id)
         is_deployed_again = stack is not None and stack.current.deployed_at_unix_ms > status.started_at_unix_ms
@@ -487,7 +491,7 @@ class _Check:
         crashed = last_exit(each for each in failed if belongs_to(each, self.service))
         if caused_by or crashed is None:
             return finding
-        is_from_earlier_rollout = crashed.status.timestamp_unix_ms < self.service.update_status.started_at_unix_ms
+        is_from_earlier_rollout = crashed.status.timestamp_unix_ms < self.service.rollout.update.started_at_unix_ms
         if is_from_earlier_rollout:
             return finding
         name = self._snapshot.task_name(crashed)
@@ -512,17 +516,20 @@ class _Check:
             return None
         causes = (problem for each in service.spec.depends_on for problem in found.get(each.service, ()))
         cause = next(causes, None)
-        if service.wait.reason == WAIT_REASON_STOPPED_ROLLOUT and service.wait.service in self._snapshot.rolled_back:
+        if (
+            service.rollout.wait.reason == WAIT_REASON_STOPPED_ROLLOUT
+            and service.rollout.wait.service in self._snapshot.rolled_back
+        ):
             return self._problem(service_wording.stranded(self._snapshot, service, cause.key if cause else ""))
-        is_recent = self._now_ms - service.wait.since_unix_ms < defaults.STATUS_STARTING_MS
+        is_recent = self._now_ms - service.rollout.wait.since_unix_ms < defaults.STATUS_STARTING_MS
         if cause is None and (is_recent or self._follows_canary()):
             return None
         finding = Finding(
             "dependency",
             "is waiting for a dependency",
-            f"it {service.wait.message}",
+            f"it {service.rollout.wait.message}",
             "It starts automatically when the dependency is ready.",
-            since_unix_ms=service.wait.since_unix_ms,
+            since_unix_ms=service.rollout.wait.since_unix_ms,
         )
         runs_once = is_job(service) and not is_scheduled(service)
         if has_fallback(service) and not runs_once:

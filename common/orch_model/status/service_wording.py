@@ -20,6 +20,7 @@ from orch_model.services.modes import is_standalone
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
+from orch_model.services.rollouts import was_rolled_back
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import outage_advice, stranded_standby
@@ -286,9 +287,9 @@ def away_from_data(service: Service) -> Finding:
     return Finding(
         "move",
         "has a release that waits for a volume",
-        f"it {service.wait.message}",
+        f"it {service.rollout.wait.message}",
         "Move the volume, or deploy a placement that allows its node.",
-        since_unix_ms=service.wait.since_unix_ms,
+        since_unix_ms=service.rollout.wait.since_unix_ms,
     )
 
 
@@ -297,8 +298,8 @@ def paused_update(service: Service, caused_by: str) -> Finding:
 
     `caused_by` is the key of the service's problem that caused the pause, or empty.
     """
-    status = service.update_status
-    is_update = status.state == types.UPDATE_STATE_PAUSED
+    status = service.rollout.update
+    is_update = not was_rolled_back(service)
     advice = "Continue it when you are ready."
     command = f"orch rollout resume {_name(service)}"
     has_failed = bool(caused_by) or is_paused_by_failure(service)
@@ -329,10 +330,10 @@ def stranded(snapshot: Snapshot, service: Service, caused_by: str) -> Finding:
     return Finding(
         "dependency",
         "has a new revision that will not start",
-        f"it {service.wait.message}",
+        f"it {service.rollout.wait.message}",
         "Roll back the rest of the release, or deploy a corrected one.",
         f"orch stack rollback {stack}" if stack else "",
-        since_unix_ms=service.wait.since_unix_ms,
+        since_unix_ms=service.rollout.wait.since_unix_ms,
         caused_by=caused_by,
         repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if stack else None,
     )
@@ -347,10 +348,12 @@ def failing_requests(service: Service) -> Finding:
         request_failure(service),
         "Roll back, or deploy a corrected revision.",
         f"orch stack rollback {stack}"
-        if service.evaluation.old_service_id
+        if service.rollout.evaluation.old_service_id
         else f"orch service rollback {_name(service)}",
-        repair=Repair(RepairKind.ROLL_BACK_STACK, stack) if service.evaluation.old_service_id else _rollback(service),
-        since_unix_ms=service.update_status.started_at_unix_ms,
+        repair=Repair(RepairKind.ROLL_BACK_STACK, stack)
+        if service.rollout.evaluation.old_service_id
+        else _rollback(service),
+        since_unix_ms=service.rollout.update.started_at_unix_ms,
     )
 
 
@@ -378,7 +381,7 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
     `failed` is a failed task of the abandoned revision, if one is known.
     """
     cause = request_failure(service) or "the new revision did not come up"
-    if service.rolls_with_pod and not failed and not request_failure(service):
+    if service.rollout.rolls_with_pod and not failed and not request_failure(service):
         cause = f"the new revision of its pod with {sidecar_target(service.spec.task)} failed"
     if failed:
         cause += f": {failure(snapshot, service, failed, 1).cause}"
@@ -391,7 +394,7 @@ def rolled_back(snapshot: Snapshot, service: Service, failed: Task | None) -> Fi
         "The previous revision is back. Deploy a corrected one.",
         severity=Severity.WARNING,
         task=failed,
-        since_unix_ms=service.update_status.started_at_unix_ms,
+        since_unix_ms=service.rollout.update.started_at_unix_ms,
     )
 
 

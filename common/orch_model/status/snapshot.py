@@ -9,7 +9,7 @@ from functools import cached_property
 from orch_model.events import failure_text
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import ROLLBACK_STATES
+from orch_model.services.rollouts import was_rolled_back
 from orch_model.services.task_counts import down_nodes
 from orch_model.services.vacancies import given_up_at_ms
 from orch_model.templates.placeholders import slot_name
@@ -59,7 +59,7 @@ class Snapshot:
     @cached_property
     def rolled_back(self) -> frozenset[str]:
         """The names of the services whose last update was rolled back."""
-        found = (each for each in self.services.values() if each.update_status.state in ROLLBACK_STATES)
+        found = (each for each in self.services.values() if was_rolled_back(each))
         return frozenset(each.spec.annotations.name for each in found)
 
     @cached_property

@@ -33,6 +33,7 @@ from orch_model.services.modes import (
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import fails_requests, is_rollback, is_successful
 from orch_model.services.revisions import belongs_to, can_roll_back
+from orch_model.services.rollouts import update_state
 from orch_model.services.standalone_runs import awaits_start, should_run
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
@@ -259,11 +260,11 @@ def _stack_row(stack: Stack) -> Json:
 
 
 def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) -> Json:
-    spec, update = service.spec, service.update_status
+    spec, update = service.spec, service.rollout.update
     container = spec.task.container
     resources = spec.task.resources
     bounds = spec.autoscale
-    state = enum_word(types.UpdateState, update.state).replace("_", " ") if update.state else ""
+    state = enum_word(types.UpdateState, update_state(service)).replace("_", " ") if update.kind else ""
     counts = count_tasks(service, tasks, down)
     is_stopped_container = is_standalone(service) and not should_run(tasks)
     ports: Sequence[types.PortConfig | types.PortStatus]
@@ -291,7 +292,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "update": "canary" if awaits_promotion(service) else state,
         "canaryFailure": promotion_refusal(service),
         "updateMessage": update.message,
-        "waitsFor": service.wait.message,
+        "waitsFor": service.rollout.wait.message,
         "schedule": describe_schedule(service) if is_scheduled(service) else "",
         "cron": describe_cron(service),
         "autoscale": f"{bounds.min_replicas} to {bounds.max_replicas} replicas" if bounds.max_replicas else "",

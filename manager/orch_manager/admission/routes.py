@@ -210,7 +210,7 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
     """
     specs = [spec]
     if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
-        specs += [current.spec] if current.rollout_phase == SUCCEEDED else [current.spec, current.previous.spec]
+        specs += [current.spec] if current.rollout.phase == SUCCEEDED else [current.spec, current.previous.spec]
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     routes = [route for each in specs for route in each.endpoint.routes]
     if current is not None:

@@ -7,6 +7,7 @@ import contextvars
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from orch_manager.backups import records, schedule
@@ -41,7 +42,7 @@ _WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
     objects.Cluster: ("spec", "root_ca", "unlock_key", "users", "teams", "recovery_mode_since_unix_ms"),
     Node: ("spec",),
     objects.Stack: ("current", "stopped_since_unix_ms"),
-    Service: ("spec", "rollout_phase", "has_completed", "stopped_since_unix_ms"),
+    Service: ("spec", "rollout.phase", "has_completed", "stopped_since_unix_ms"),
     objects.Network: ("spec",),
     objects.Secret: ("spec",),
     objects.Config: ("spec",),
@@ -186,4 +187,5 @@ def is_worth_saving(event: Event) -> bool:
         return True
     if isinstance(old, Service) and isinstance(new, Service) and was_autoscaled(old, new):
         return False
-    return any(getattr(old, name) != getattr(new, name) for name in _WORTH_SAVING[event.kind])
+    read_fields = attrgetter(*_WORTH_SAVING[event.kind])
+    return bool(read_fields(old) != read_fields(new))

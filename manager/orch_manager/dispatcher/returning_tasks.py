@@ -18,7 +18,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_current_run, is_standalone, slot_of
-from orch_model.services.releases import PAUSED
+from orch_model.services.rollouts import has_paused_update
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_support import loggers
 
@@ -71,7 +71,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
         is_current = is_current_run(task, service) and service.spec.standalone_state == task_states.RUNNING
     else:
         # During a paused update, an old task is kept too. Otherwise the update would spread through its replacement.
-        is_current = task.spec_version == serving_service(service).spec_version or service.update_status.state in PAUSED
+        is_current = task.spec_version == serving_service(service).spec_version or has_paused_update(service)
         is_current |= has_canary(service) and task.spec_version == service.previous.spec_version
     context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
     return is_current and not eviction_of(task, context).reason

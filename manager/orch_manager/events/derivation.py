@@ -30,6 +30,7 @@ from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import replacement_reason, sidecar_target
 from orch_model.services.releases import request_failure
+from orch_model.services.rollouts import update_state
 from orch_model.status.request_problems import describe_failure
 from orch_model.status.route_problems import failure_summary
 from orch_model.volumes.copies import must_keep
@@ -326,12 +327,12 @@ def _is_notable(item: StoreObject, *, by_user: bool) -> bool:
 
 
 def _failure_of(service: Service) -> str:
-    if service.update_status.state not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
-        return _cause_in_message(service.update_status)
-    return _FAILURES.get(service.evaluation.cause) or request_failure(service)
+    if update_state(service) not in (0, types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_COMPLETED):
+        return _cause_in_message(service.rollout.update)
+    return _FAILURES.get(service.rollout.evaluation.cause) or request_failure(service)
 
 
-def _cause_in_message(status: types.UpdateStatus) -> str:
+def _cause_in_message(status: objects.RolloutUpdate) -> str:
     """Returns an update's status message without its leading state, which leaves the cause.
 
     The text is parsed for display only, and because the log has no separate field for the cause.
@@ -355,8 +356,8 @@ def _service_facts(old: Service, new: Service, *, by_user: bool) -> Iterator[_Fa
         yield _Fact(DETAIL, "idle", f"no requests for {as_duration(after.idle_after_ms)}")
     elif old.idle_since_unix_ms and not new.idle_since_unix_ms:
         yield _Fact(DETAIL, "woken", "" if by_user or before != after else "a request arrived")
-    if new.wait.message and new.wait.message != old.wait.message:
-        yield _Fact(DETAIL, "waiting", new.wait.message)
+    if new.rollout.wait.message and new.rollout.wait.message != old.rollout.wait.message:
+        yield _Fact(DETAIL, "waiting", new.rollout.wait.message)
     yield from _request_facts(old, new)
     known = {status.host: status for status in old.certificates}
     for status in new.certificates:
@@ -369,12 +370,12 @@ def _release_facts(old: Service, new: Service, before: ServiceSpec, *, by_user: 
     `before` is the old spec to compare the new spec with.
     """
     after = new.spec
-    state = new.update_status.state
-    has_new_state = state != old.update_status.state and state in _UPDATES
+    state = update_state(new)
+    has_new_state = state != update_state(old) and state in _UPDATES
     is_rollback = has_new_state and state == types.UPDATE_STATE_ROLLBACK_STARTED
-    if has_canary(old) and new.update_status.canary == types.CANARY_STAGE_NONE and before == after:
+    if has_canary(old) and new.rollout.update.canary == types.CANARY_STAGE_NONE and before == after:
         yield _Fact(CHANGE, "canary promoted")
-    elif has_canary(old) and new.update_status.canary == types.CANARY_STAGE_FORCED:
+    elif has_canary(old) and new.rollout.update.canary == types.CANARY_STAGE_FORCED:
         yield _Fact(CHANGE, "canary promoted", "by force")
     elif awaits_promotion(new) and not awaits_promotion(old):
         yield _Fact(CHANGE, "canary started", "it awaits promotion")
@@ -387,9 +388,9 @@ def _release_facts(old: Service, new: Service, before: ServiceSpec, *, by_user: 
     elif before != after:
         yield from _spec_facts(before, after)
     # In a stack, the stack's event reports the phase, so the service's own event is only a detail.
-    elif new.rollout_phase != old.rollout_phase and new.rollout_phase == objects.ROLLOUT_PHASE_FAILED:
+    elif new.rollout.phase != old.rollout.phase and new.rollout.phase == objects.ROLLOUT_PHASE_FAILED:
         yield _Fact(DETAIL if new.stack_id else FAILURE, "failed", _failure_of(new))
-    elif new.rollout_phase != old.rollout_phase and new.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED:
+    elif new.rollout.phase != old.rollout.phase and new.rollout.phase == objects.ROLLOUT_PHASE_SUCCEEDED:
         has_completed = is_job(new) and not is_scheduled(new)
         yield _Fact(DETAIL if new.stack_id else SUCCESS, "complete" if has_completed else "converged")
 

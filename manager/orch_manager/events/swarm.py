@@ -13,6 +13,7 @@ from orch_model.nodes import node_availability, node_role, node_state
 from orch_model.reconcile_errors import RECONCILE_ERROR_ATTRIBUTE
 from orch_model.services.modes import is_standalone
 from orch_model.services.releases import RECORD_FIELDS
+from orch_model.services.rollouts import update_state
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
 from orch_proto.types_pb2 import TaskStatus, UpdateState
@@ -81,8 +82,8 @@ def _tracked_values(item: StoreObject) -> dict[str, str]:
         values = {"availability": node_availability(item), "role": node_role(item), "state": node_state(item)}
     elif isinstance(item, Service):
         values = {"image": item.spec.task.container.image, "replicas": str(item.spec.mode.replicated.replicas)}
-        if item.update_status.state:
-            values["updatestate"] = enum_word(UpdateState, item.update_status.state)
+        if update_state(item):
+            values["updatestate"] = enum_word(UpdateState, update_state(item))
     if error := getattr(item, "reconcile_error", ""):
         values[RECONCILE_ERROR_ATTRIBUTE] = error
     return values

@@ -32,6 +32,7 @@ from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.resource_pressure import RESOURCES
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
+from orch_model.services.rollouts import update_state
 from orch_model.status.backup_problems import is_overdue
 from orch_model.status.standby_problems import is_standby_overdue
 from orch_proto.backups_pb2 import BackupRecord
@@ -416,8 +417,8 @@ class ObjectCollector:
             desired.add_metric(named, max((desired_tasks(service) or 0) - at_rest, 0))
             running.add_metric(named, tasks.running)
             up_to_date.add_metric(named, tasks.up_to_date)
-            if service.update_status.state:
-                state = enum_word(UpdateState, service.update_status.state)
+            if update_state(service):
+                state = enum_word(UpdateState, update_state(service))
                 updating.add_metric([*named, state], 1)
         yield desired
         yield running

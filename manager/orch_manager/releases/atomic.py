@@ -9,9 +9,10 @@ from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import PAUSED, ROLLBACK_STATES, is_in_release, is_successful, request_failure
+from orch_model.services.releases import is_in_release, is_successful, request_failure
 from orch_model.services.revisions import is_waiting
 from orch_model.services.rollout_status import last_exit
+from orch_model.services.rollouts import has_paused_update, is_undecided, release_phase, was_rolled_back
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import ReleaseFailure, Service, Stack, StackRelease, Task
 
@@ -31,7 +32,7 @@ def is_overdue(release: StackRelease, now_ms: int) -> bool:
 
 def only_awaits_promotion(services: Iterable[Service]) -> bool:
     """Returns whether a release has come as far as it can without a user, who has no deadline."""
-    phases = {service.rollout_phase for service in services if is_in_release(service) and not is_waiting(service)}
+    phases = {release_phase(service) for service in services if is_in_release(service) and not is_waiting(service)}
     return objects.ROLLOUT_PHASE_CANARY in phases and objects.ROLLOUT_PHASE_IN_PROGRESS not in phases
 
 
@@ -46,9 +47,8 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
     since_ms = stack.current.deployed_at_unix_ms
 
     def is_stopped(service: Service) -> bool:
-        status = service.update_status
-        is_rolled_back = status.state in ROLLBACK_STATES and status.started_at_unix_ms >= since_ms
-        return status.state in PAUSED or is_rolled_back
+        is_rolled_back = was_rolled_back(service) and service.rollout.update.started_at_unix_ms >= since_ms
+        return has_paused_update(service) or is_rolled_back
 
     def last_crash(service: Service) -> Task | None:
         failed = filter(task_states.has_failed, reader.find(Task, service_id=service.id))
@@ -56,18 +56,18 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
 
     def blame(service: Service) -> tuple[bool, ...]:
         """Returns a sort key. The service with the highest one is the most likely cause."""
-        has_failed = service.rollout_phase in UNSUCCESSFUL or is_stopped(service)
+        has_failed = service.rollout.phase in UNSUCCESSFUL or is_stopped(service)
         # All members of a pod stop together, and the crash of a main task also ends its sidecars.
         has_crashed = has_failed and last_crash(service) is not None
         is_first = has_crashed and not sidecar_target(service.spec.task)
-        is_unfinished = service.rollout_phase == objects.ROLLOUT_PHASE_IN_PROGRESS
+        is_unfinished = is_undecided(service)
         return has_failed, has_crashed, is_first, is_unfinished, not is_waiting(service)
 
     service = max(filter(is_in_release, reader.find(Service, stack_id=stack.id)), key=blame, default=Service())
-    task = last_crash(service) or reader.get(Task, service.evaluation.task_id) or Task()
+    task = last_crash(service) or reader.get(Task, service.rollout.evaluation.task_id) or Task()
     if is_stopped(service):
-        reason = service.update_status.message
-    elif service.rollout_phase in UNSUCCESSFUL:
+        reason = service.rollout.update.message
+    elif service.rollout.phase in UNSUCCESSFUL:
         reason = request_failure(service) or "it has failed"
     else:
         reason = "it has not converged in time"

@@ -15,13 +15,14 @@ from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_job, is_scheduled, is_standalone
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import UNFINISHED, is_paused_by_failure
+from orch_model.services.releases import is_paused_by_failure
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import start_evaluation, start_evaluation_after_scaling
+from orch_model.services.rollouts import forget_update, has_unfinished_update, set_wait, start_update, update_state
 from orch_proto.objects_pb2 import JobStatus, Service
 from orch_proto.options_pb2 import EFFECT_MOVES
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import CanaryStage, UpdateState, UpdateStatus
+from orch_proto.types_pb2 import CanaryStage, UpdateState
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
@@ -36,16 +37,16 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     if spec.mode != service.spec.mode:
         edited.scaled = effects.is_same_task_spec(service.spec, spec)
     if is_job(service):
-        edited.is_skipped = False
+        edited.rollout.is_skipped = False
         edited = _with_changed_job(edited, service, now_ms)
-        if is_rollback and not edited.wait.accepts_stable:  # a scheduled run still needs its dependencies
-            edited.ClearField("wait")
+        if is_rollback and not edited.rollout.wait.accepts_stable:  # a scheduled run still needs its dependencies
+            set_wait(edited, None)
         return edited
     if effects.needs_new_tasks(service.spec, spec):
-        edited.is_skipped = False
+        edited.rollout.is_skipped = False
         edited.has_completed = runs_once(spec, service)
     elif spec.mode != service.spec.mode:
-        edited.is_skipped = False
+        edited.rollout.is_skipped = False
 
     _set_spec_version(edited, service)
     edited = _with_rollout(edited, service, now_ms, is_rollback=is_rollback)
@@ -53,10 +54,10 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     replaces_tasks = effects.replaces_tasks(service.spec, spec)
     if replaces_tasks or not effects.is_same_task_spec(service.spec, spec):
-        edited.rolls_with_pod = replaces_tasks and bool(sidecar_target(spec.task))
+        edited.rollout.rolls_with_pod = replaces_tasks and bool(sidecar_target(spec.task))
     returns_to_stable = has_fallback(service) and edited.revision == service.stable_revision
     if is_rollback or returns_to_stable:  # a rollback waits for no dependency
-        edited.ClearField("wait")
+        set_wait(edited, None)
     elif replaces_tasks or is_waiting(service):
         start_waiting(edited, now_ms)
     return edited
@@ -67,7 +68,7 @@ def with_new_run(job: Service, now_ms: int, *, accepts_stable: bool = False) -> 
     edited = copy_of(job)
     start_evaluation(edited, now_ms)
     edited.spec_version += 1
-    edited.is_skipped = False
+    edited.rollout.is_skipped = False
     edited.ClearField("global_nodes")
     start_waiting(edited, now_ms, accepts_stable=accepts_stable)
     return edited
@@ -103,7 +104,7 @@ def _set_spec_version(edited: Service, service: Service) -> None:
     if not effects.needs_new_tasks(service.spec, edited.spec):
         return
     # After a skipped run, the abandoned task is still the last of its slot, and would pass for the new attempt.
-    may_reuse_number = service.HasField("previous") and not service.is_skipped
+    may_reuse_number = service.HasField("previous") and not service.rollout.is_skipped
     if may_reuse_number and not effects.needs_new_tasks(previous.spec, edited.spec):
         edited.spec_version = previous.spec_version  # slots that still run that revision keep their tasks
     else:
@@ -118,17 +119,13 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
         start_evaluation_after_scaling(edited, now_ms)
     if effects.needs_new_tasks(old, new) or EFFECT_MOVES in effects.lasting_effects(old, new):
         start_evaluation(edited, now_ms)
-        status = UpdateStatus(
-            state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
-        )
-        status.canary = _first_stage(edited, service, is_rollback=is_rollback)
-        edited.update_status.CopyFrom(status)
+        start_update(edited, "update in progress", now_ms, _first_stage(edited, service, is_rollback=is_rollback))
     elif is_paused_by_failure(service):
         # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
         if new == old or (new.update, new.rollback) != (old.update, old.rollback):
             edited, _ = with_update_resumed(edited, now_ms)
     elif _outdates_update_status(service, new):
-        edited.ClearField("update_status")
+        forget_update(edited)
     if has_canary(edited) and (is_rollback or not new.HasField("canary")):
         return with_canary_promoted(edited, now_ms)
     return edited
@@ -136,10 +133,12 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
 
 def _outdates_update_status(service: Service, new: ServiceSpec) -> bool:
     """Returns whether a change that needs no rollout makes a service forget its last one."""
-    old, state = service.spec, service.update_status.state
-    if new == old or state in UNFINISHED or is_waiting(service):
+    old = service.spec
+    if new == old or has_unfinished_update(service) or is_waiting(service):
         return False
-    if state == UpdateState.UPDATE_STATE_COMPLETED and effects.changes(old, new).keys() == {"endpoint.routes"}:
+    if update_state(service) == UpdateState.UPDATE_STATE_COMPLETED and effects.changes(old, new).keys() == {
+        "endpoint.routes"
+    }:
         # After new passwords or a new certificate, the update is still the likely cause of failing requests.
         return _route_targets(old) != _route_targets(new)
     return True
@@ -188,7 +187,7 @@ def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
     if replicas != service.spec.mode.replicated.replicas:
         edited.spec.mode.replicated.replicas = replicas
         edited.scaled = True
-        edited.is_skipped = False
+        edited.rollout.is_skipped = False
         start_evaluation_after_scaling(edited, now_ms)
         if edited.HasField("previous"):
             edited.previous.spec.mode.CopyFrom(edited.spec.mode)

@@ -14,6 +14,7 @@ from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_successful
 from orch_model.services.revisions import AnyRevision, belongs_to, is_stable, is_waiting
 from orch_model.services.rollout_status import may_be_one_shot, start_evaluation
+from orch_model.services.rollouts import set_wait
 from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack, StackRelease, Task
@@ -78,9 +79,9 @@ def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
 
 def skip_run(service: Service, now_ms: int) -> None:
     """Lets the latest revision of an editable service count as completed. It gets no tasks."""
-    service.is_skipped = service.has_completed = True
+    service.rollout.is_skipped = service.has_completed = True
     service.stable_revision = service.revision
-    service.ClearField("wait")
+    set_wait(service, None)
     start_evaluation(service, now_ms)
 
 

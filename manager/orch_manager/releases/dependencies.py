@@ -16,8 +16,8 @@ from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import is_pod_release
-from orch_model.services.releases import PAUSED, ROLLBACK_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
+from orch_model.services.rollouts import has_paused_update, is_rolling_forward, set_wait, update_state, was_rolled_back
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_SUCCEEDED,
     WAIT_REASON_CONDITION,
@@ -87,15 +87,15 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
                 continue
             message = f"waits for {dependency.service}, which is stopped"
             return Wait(reason=WAIT_REASON_STOPPED_SERVICE, service=dependency.service, message=message)
-        if service.wait.accepts_stable and _suffices_for_a_run(dependency, other, slots):
+        if service.rollout.wait.accepts_stable and _suffices_for_a_run(dependency, other, slots):
             continue
-        if service.wait.accepts_stable and _is_unproven_addition(other, service):
+        if service.rollout.wait.accepts_stable and _is_unproven_addition(other, service):
             continue
         rollout_wait = _wait_for_stalled_rollout(other, service)
         if rollout_wait and dependency.required:
             return rollout_wait
-        if dependency.required and other.wait.reason in (WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE):
-            return other.wait
+        if dependency.required and other.rollout.wait.reason in (WAIT_REASON_PROMOTION, WAIT_REASON_STOPPED_SERVICE):
+            return other.rollout.wait
         unmet = unmet_condition(dependency, other, slots)
         # An optional dependency is waited for only while it may still come up on its own.
         may_come_up = not rollout_wait and not slots.failed
@@ -106,7 +106,7 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
 
 def _has_done_its_work(service: Service) -> bool:
     runs_once = is_job(service) or service.has_completed
-    return service.is_skipped or (runs_once and service.rollout_phase == ROLLOUT_PHASE_SUCCEEDED)
+    return service.rollout.is_skipped or (runs_once and service.rollout.phase == ROLLOUT_PHASE_SUCCEEDED)
 
 
 def is_abandoned(service: Service) -> bool:
@@ -114,7 +114,7 @@ def is_abandoned(service: Service) -> bool:
 
     It stays: the migration may be pruned too.
     """
-    return service.is_pending_removal and not is_stable(service) and not service.wait.accepts_stable
+    return service.is_pending_removal and not is_stable(service) and not service.rollout.wait.accepts_stable
 
 
 def is_stranded(service: Service, rolled_back: Service) -> bool:
@@ -148,11 +148,10 @@ def _is_unproven_addition(other: Service, job: Service) -> bool:
 def _wait_for_stalled_rollout(other: Service, service: Service) -> Wait | None:
     """Returns a wait for a dependency whose rollout goes no further on its own."""
     name = other.spec.annotations.name
-    state = other.update_status.state
-    if service.wait.accepts_stable:
+    if service.rollout.wait.accepts_stable:
         return None
-    if state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
-        fate = "is paused" if state == UpdateState.UPDATE_STATE_PAUSED else "was rolled back"
+    if (has_paused_update(other) or was_rolled_back(other)) and _updated_since_deploy(other, service):
+        fate = "was rolled back" if was_rolled_back(other) else "is paused"
         return Wait(reason=WAIT_REASON_STOPPED_ROLLOUT, service=name, message=f"waits for {name}, whose update {fate}")
     if has_canary(other):
         return Wait(
@@ -179,7 +178,7 @@ def unmet_condition(dependency: Dependency, other: Service, slots: Readiness) ->
 
 def _updated_since_deploy(other: Service, service: Service) -> bool:
     """Returns whether the dependency's update started with or after the deploy of the waiting service."""
-    return 0 < service.wait.since_unix_ms <= other.update_status.started_at_unix_ms
+    return 0 < service.rollout.wait.since_unix_ms <= other.rollout.update.started_at_unix_ms
 
 
 def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
@@ -193,9 +192,10 @@ def _is_current(task: Task, service: Service) -> bool:
     """Returns whether a task has the current revision, or was left in place by a paused or completed update."""
     if task.spec_version == service.spec_version:
         return True
-    state = service.update_status.state
     # A paused update leaves old tasks, and a global update skips nodes that accept no new tasks.
-    is_left = state in PAUSED or (is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED)
+    is_left = has_paused_update(service) or (
+        is_global(service) and update_state(service) == UpdateState.UPDATE_STATE_COMPLETED
+    )
     return is_left and task_states.should_run(task)
 
 
@@ -219,30 +219,33 @@ def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bo
 
 def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False) -> None:
     """Makes the latest revision, or a job's run, wait until the orchestrator has checked its dependencies."""
-    service.ClearField("wait")
+    set_wait(service, None)
     if is_scheduled(service) and not has_fallback(service):
         if is_between_runs(service):
             return
         accepts_stable = True
     waits_with_pod = is_pod_release(service) and not is_stable(service)  # another member may have dependencies
     if service.spec.depends_on or waits_with_pod:
-        service.wait.CopyFrom(Wait(message=UNCHECKED, since_unix_ms=now_ms, accepts_stable=accepts_stable))
+        set_wait(service, Wait(message=UNCHECKED, since_unix_ms=now_ms, accepts_stable=accepts_stable))
 
 
 def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
     """Returns a copy of a service that waits for `found`, or whose wait is over."""
     edited = copy_of(service)
     if found is None:
-        edited.ClearField("wait")
-        if edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
-            edited.update_status.started_at_unix_ms = now_ms  # the wait does not count towards the rollout
+        set_wait(edited, None)
+        if is_rolling_forward(edited):
+            edited.rollout.update.started_at_unix_ms = now_ms  # the wait does not count towards the rollout
             edited.idle_since_unix_ms = 0
-    # Before the schema migration only the message is stored, so comparing more would repeat this write for ever.
-    elif found.message != service.wait.message:
-        edited.wait.reason = found.reason
-        edited.wait.service = found.service
-        edited.wait.message = found.message
-        edited.wait.since_unix_ms = service.wait.since_unix_ms or now_ms
+    elif found.message != service.rollout.wait.message:
+        wait = Wait(
+            reason=found.reason,
+            service=found.service,
+            message=found.message,
+            since_unix_ms=service.rollout.wait.since_unix_ms or now_ms,
+            accepts_stable=service.rollout.wait.accepts_stable,
+        )
+        set_wait(edited, wait)
     return edited
 
 

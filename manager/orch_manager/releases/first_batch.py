@@ -19,9 +19,10 @@ from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import effective_config
 from orch_model.services.restart import was_lost
 from orch_model.services.revisions import belongs_to
-from orch_proto.objects_pb2 import Service, Task
+from orch_model.services.rollouts import has_unfinished_update
+from orch_proto.objects_pb2 import RolloutUpdate, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_NONE, UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_NONE
 
 #: How often to look for an awaited heartbeat. It changes nothing in the store, so it wakes no loop.
 HEARTBEAT_CHECK_MS: Final = 1000
@@ -100,13 +101,13 @@ def has_crashed_unchecked(task: Task, service: Service) -> bool:
     status = task.status
     has_started = bool(task.running_since_unix_ms or status.container.started_at_unix_ms)
     has_crashed = has_started and has_failed(task) and not was_lost(task)
-    is_recent = status.timestamp_unix_ms >= service.update_status.started_at_unix_ms
+    is_recent = status.timestamp_unix_ms >= service.rollout.update.started_at_unix_ms
     return has_crashed and is_recent and status.health.state == HEALTH_STATE_NONE
 
 
 def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> int:
     """Returns when a task has shown that its revision does not crash early, or 0 if that is known already."""
-    is_rollback = service.update_status.state not in (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
+    is_rollback = service.rollout.update.kind != RolloutUpdate.KIND_UPDATE or not has_unfinished_update(service)
     if is_rollback or task.status.state == COMPLETE:
         return 0
     if task.status.state != RUNNING:  # a sidecar that has crashed or is starting, beside a main task that runs

@@ -191,20 +191,20 @@ class ErrorRateAnalyzer:
     def _compare(self, reader: StoreReader, service: Service) -> Comparison:
         new, stable = self._traffic.answers(service)
         # A renamed service has no stable revision, so it is compared with the service whose routes it takes over.
-        if old_service := reader.get(Service, service.evaluation.old_service_id):
+        if old_service := reader.get(Service, service.rollout.evaluation.old_service_id):
             latest, previous = self._traffic.answers(old_service)
             stable = previous if has_fallback(old_service) else latest
-        elif service.evaluation.old_service_id:
+        elif service.rollout.evaluation.old_service_id:
             stable = AnswerHistory()  # the old service is gone, so its stored figures count
-        update = (*compared_revisions(service), service.update_status.started_at_unix_ms)
+        update = (*compared_revisions(service), service.rollout.update.started_at_unix_ms)
         count = self._counts.get(service.id)
         if count is None or count.update != update:
             count = self._counts[service.id] = _Count(update, new.total, stable.total)
         if new.total == count.new_before:  # it may take minutes to start
             count.stable_before = stable.total
         stored = None
-        if service.evaluation.baseline_requests:
-            stored = Answers(service.evaluation.baseline_requests, service.evaluation.baseline_errors)
+        if service.rollout.evaluation.baseline_requests:
+            stored = Answers(service.rollout.evaluation.baseline_requests, service.rollout.evaluation.baseline_errors)
         return Comparison(new, stable, count.new_before, count.stable_before, self._clock.monotonic_s(), stored)
 
     def _evaluate(self, transaction: Transaction, service: Service) -> None:
@@ -215,17 +215,17 @@ class ErrorRateAnalyzer:
         baseline = comparison.baseline()
         if figures is not None:
             edited = copy_of(service)
-            edited.evaluation.cause = CAUSE_FAILING_REQUESTS
-            edited.evaluation.task_id = ""
-            edited.evaluation.figures.CopyFrom(figures)
+            edited.rollout.evaluation.cause = CAUSE_FAILING_REQUESTS
+            edited.rollout.evaluation.task_id = ""
+            edited.rollout.evaluation.figures.CopyFrom(figures)
             transaction.stage(edited)
         elif baseline is not None and comparison.stored_baseline is None:
             edited = copy_of(service)
             # The next leader may find no stable task left to compare with.
-            edited.evaluation.baseline_requests = baseline.requests
-            edited.evaluation.baseline_errors = baseline.errors
+            edited.rollout.evaluation.baseline_requests = baseline.requests
+            edited.rollout.evaluation.baseline_errors = baseline.errors
             transaction.stage(edited)  # which queues it again
-        elif service.evaluation.old_service_id:
+        elif service.rollout.evaluation.old_service_id:
             self._promotions_ms[service.id] = self._accept_if_due(transaction, service, comparison)
         elif _promotes_itself(service):
             self._promotions_ms[service.id] = self._promote_if_due(transaction, service, comparison)
@@ -251,7 +251,7 @@ class ErrorRateAnalyzer:
             if self.awaits_reports(transaction, service):
                 return now_ms + self._period_ms()
         edited = copy_of(service)
-        edited.evaluation.old_service_id = ""
+        edited.rollout.evaluation.old_service_id = ""
         transaction.stage(edited)
         return None
 
@@ -269,7 +269,7 @@ class ErrorRateAnalyzer:
 
 def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
     """Returns until when a new leader leaves the requests to the stable tasks, so that it has some to compare with."""
-    evaluation = service.evaluation
+    evaluation = service.rollout.evaluation
     # An earlier leader has counted the requests of a service that is older than this one, or of the old service.
     is_inherited = evaluation.old_service_id or (
         needs_error_rate_analysis(service) and service.meta.created_at_unix_ms <= leader_since_ms
@@ -287,7 +287,7 @@ def _lacks_serving_task(reader: StoreReader, service: Service) -> bool:
 def _is_analyzed(service: Service) -> bool:
     if is_stopped(service):
         return False
-    if service.evaluation.old_service_id:
+    if service.rollout.evaluation.old_service_id:
         return not service.pending_delete
     return needs_error_rate_analysis(service) or (has_new_revision(service) and _promotes_itself(service))
 

@@ -33,7 +33,7 @@ def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
     if service.HasField("stable_revision"):
         return True
     tasks = reader.find(Task, service_id=service.id)
-    return service.evaluation.cause != CAUSE_CRASH_LOOP and any(map(task_states.is_serving, tasks))
+    return service.rollout.evaluation.cause != CAUSE_CRASH_LOOP and any(map(task_states.is_serving, tasks))
 
 
 def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:

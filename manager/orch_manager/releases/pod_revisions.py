@@ -62,7 +62,7 @@ def join_pod(reader: StoreReader, new: Service) -> None:
     """Puts a service that is created on its own into the latest revision of its pod, if it has one."""
     mates = [mate for mate in pod_services(reader, new) if mate.id != new.id]
     new.spec.task.pod_revision = pod_revision(mates[0]) if mates else 0
-    new.rolls_with_pod = bool(sidecar_target(new.spec.task))
+    new.rollout.rolls_with_pod = bool(sidecar_target(new.spec.task))
 
 
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:

@@ -10,9 +10,10 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_revision, sidecar_target
-from orch_model.services.releases import UNFINISHED, is_leaving
+from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import AnyRevision, has_fallback, is_waiting
 from orch_model.services.rollout_status import start_evaluation
+from orch_model.services.rollouts import copy_update, has_unfinished_update
 from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wait
 
 
@@ -24,8 +25,8 @@ def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
         return [service]
     members = [main]
     for sidecar in sidecars:
-        is_left_out = is_leaving(sidecar) or sidecar.wait.reason == WAIT_REASON_SIDECAR_TARGET
-        follows_main = sidecar.rolls_with_pod and pod_revision(sidecar) == pod_revision(main)
+        is_left_out = is_leaving(sidecar) or sidecar.rollout.wait.reason == WAIT_REASON_SIDECAR_TARGET
+        follows_main = sidecar.rollout.rolls_with_pod and pod_revision(sidecar) == pod_revision(main)
         if follows_main and not is_left_out:
             members.append(sidecar)
     return members if any(member.id == service.id for member in members) else [service]
@@ -53,15 +54,14 @@ def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
 def with_rollout_of(sidecar: Service, main: Service, now_ms: int) -> Service:
     """Returns a copy of a sidecar that shows the rollout of its pod."""
     edited = copy_of(sidecar)
-    old = sidecar.update_status
-    new = main.update_status
-    if old.state not in UNFINISHED and new.state not in UNFINISHED:
+    if not has_unfinished_update(sidecar) and not has_unfinished_update(main):
         return edited
-    if new.state in UNFINISHED and old.started_at_unix_ms != new.started_at_unix_ms:
+    if (
+        has_unfinished_update(main)
+        and sidecar.rollout.update.started_at_unix_ms != main.rollout.update.started_at_unix_ms
+    ):
         start_evaluation(edited, now_ms)
-    edited.ClearField("update_status")
-    if new.state:
-        edited.update_status.CopyFrom(new)
+    copy_update(main, edited)
     return edited
 
 

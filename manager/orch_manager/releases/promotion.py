@@ -8,8 +8,9 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.canary import awaits_promotion, has_canary, is_canary, promotion_refusal
 from orch_model.services.rollout_status import start_evaluation
+from orch_model.services.rollouts import start_update
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, Service, Task
-from orch_proto.types_pb2 import CANARY_STAGE_FORCED, UPDATE_STATE_UPDATING, UpdateStatus
+from orch_proto.types_pb2 import CANARY_STAGE_FORCED
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -17,9 +18,7 @@ def with_canary_promoted(service: Service, now_ms: int) -> Service:
     """Returns a copy of a service whose update continues past its canaries. Their failures so far no longer count."""
     edited = copy_of(service)
     start_evaluation(edited, now_ms)
-    edited.update_status.CopyFrom(
-        UpdateStatus(state=UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="canary promoted")
-    )
+    start_update(edited, "canary promoted", now_ms)
     return edited
 
 
@@ -38,16 +37,16 @@ def with_requested_promotion(service: Service, now_ms: int, what: str, *, force:
         raise FailedPrecondition(what, refusal, advice)
     edited = with_canary_promoted(service, now_ms)
     if refusal:  # otherwise the same errors would stop the update again
-        edited.update_status.canary = CANARY_STAGE_FORCED
+        edited.rollout.update.canary = CANARY_STAGE_FORCED
     return edited
 
 
 def promotion_time_ms(service: Service, tasks: Iterable[Task]) -> int | None:
     """Returns when all canaries will have run for `promote_after`, or None unless they are all well."""
-    if not awaits_promotion(service) or service.rollout_phase != ROLLOUT_PHASE_CANARY:
+    if not awaits_promotion(service) or service.rollout.phase != ROLLOUT_PHASE_CANARY:
         return None
     canaries = [task for task in tasks if is_canary(task, service)]
     if not canaries or not all(map(task_states.is_serving, canaries)):
         return None
-    since_ms = max(service.update_status.started_at_unix_ms, *(task.running_since_unix_ms for task in canaries))
+    since_ms = max(service.rollout.update.started_at_unix_ms, *(task.running_since_unix_ms for task in canaries))
     return since_ms + service.spec.canary.promote_after_ms

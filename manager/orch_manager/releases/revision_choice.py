@@ -30,6 +30,7 @@ from orch_model.services.revisions import (
     without_new_revision,
 )
 from orch_model.services.rollout_status import MAY_COMPLETE
+from orch_model.services.rollouts import update_state
 from orch_model.services.vacancies import is_unplaced
 from orch_proto.objects_pb2 import WAIT_REASON_START, Service, Task
 from orch_proto.types_pb2 import (
@@ -53,7 +54,9 @@ class Reach:
 
 def revision_for(slot: Slot, service: Service, reach: Reach) -> AnyRevision | None:
     """Returns the revision of a slot's next task: `service` for the latest, `service.previous`, or None for no task."""
-    if service.wait.reason == WAIT_REASON_START and not any(map(task_states.should_run, reach.tasks.get(slot, ()))):
+    if service.rollout.wait.reason == WAIT_REASON_START and not any(
+        map(task_states.should_run, reach.tasks.get(slot, ()))
+    ):
         return None
     if is_waiting(service):
         return _revision_while_waiting(slot, service, reach.tasks.get(slot, ()))
@@ -71,7 +74,7 @@ def serving_service(service: Service) -> Service:
 
 def is_paused_or_at_canaries(service: Service) -> bool:
     """Returns whether a rollout has begun but must not spread, and the stable revision has the other slots."""
-    must_not_spread = has_canary(service) or service.update_status.state == UPDATE_STATE_PAUSED
+    must_not_spread = has_canary(service) or update_state(service) == UPDATE_STATE_PAUSED
     return must_not_spread and shares_slots(service)
 
 
@@ -92,7 +95,7 @@ def new_revision_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], r
             reached.append(slot)
         else:
             others.append(slot)
-    if service.update_status.state == UPDATE_STATE_PAUSED:
+    if update_state(service) == UPDATE_STATE_PAUSED:
         return {*lost, *reached}
     others.sort(key=lambda slot: _canary_order(service, tasks[slot]))
     ranked = [*lost, *reached, *others]
@@ -136,7 +139,7 @@ def takes_volumes(slot: Slot, service: Service) -> bool:
 def is_recent(task: Task, service: Service) -> bool:
     """Returns False for the history of earlier rollouts, which may have had the same revision."""
     is_over = task_states.is_stopped(task) and not task_states.should_run(task)
-    return not is_over or task.status.timestamp_unix_ms >= service.update_status.started_at_unix_ms
+    return not is_over or task.status.timestamp_unix_ms >= service.rollout.update.started_at_unix_ms
 
 
 def _previous_serves(service: Service) -> bool:

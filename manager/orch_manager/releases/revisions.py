@@ -17,12 +17,12 @@ from orch_model.ingress.syntax import route_name
 from orch_model.services import effects
 from orch_model.services.modes import desired_tasks, is_stopped
 from orch_model.services.pods import pod_revision, sidecar_target
-from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
+from orch_model.services.rollouts import has_unfinished_update
 from orch_proto.objects_pb2 import (
     CAUSE_RESTARTING,
     ROLLOUT_PHASE_FAILED,
-    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_MONITORING,
     ROLLOUT_PHASE_PAUSED,
     ROLLOUT_PHASE_SUCCEEDED,
     ROLLOUT_PHASE_SUPERSEDED,
@@ -45,7 +45,7 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
     if is_new_task_spec and _counts_as_succeeded(service):
         edited.stable_revision = service.revision
     has_succeeded = is_stable(service) or _is_monitored(service)
-    is_settled = has_succeeded and service.update_status.state not in UNFINISHED
+    is_settled = has_succeeded and not has_unfinished_update(service)
 
     if is_new_task_spec and has_fallback(edited) and effects.is_same_task_spec(service.previous.spec, spec):
         return_to_stable(edited)
@@ -77,7 +77,7 @@ def forget_previous(service: Service) -> None:
 
 
 def _is_monitored(service: Service) -> bool:
-    return service.rollout_phase == ROLLOUT_PHASE_MONITORED and desired_tasks(service) != 0
+    return service.rollout.phase == ROLLOUT_PHASE_MONITORING and desired_tasks(service) != 0
 
 
 def _counts_as_succeeded(service: Service) -> bool:
@@ -88,12 +88,12 @@ def _counts_as_succeeded(service: Service) -> bool:
         return True  # all its tasks have lasted, and Docker's client has reported success
     if sidecar_target(service.spec.task) and pod_revision(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
-    if service.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
+    if service.rollout.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
         return False  # the service that it is to succeed has the stable revision
     is_first = not service.HasField("previous") or effects.is_same_task_spec(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
-    has_failed = service.rollout_phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
-    return is_first and not (has_failed or is_waiting(service) or service.evaluation.cause == CAUSE_RESTARTING)
+    has_failed = service.rollout.phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
+    return is_first and not (has_failed or is_waiting(service) or service.rollout.evaluation.cause == CAUSE_RESTARTING)
 
 
 def _add_new_revision(service: Service) -> None:

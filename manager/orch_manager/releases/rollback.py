@@ -20,15 +20,13 @@ from orch_model.services import effects
 from orch_model.services.modes import is_scheduled
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import (
-    ROLLBACK_STATES,
-    UNFINISHED,
     fails_requests,
 )
 from orch_model.services.revisions import can_roll_back, has_fallback
 from orch_model.services.rollout_status import start_evaluation
+from orch_model.services.rollouts import has_unfinished_update, set_wait, start_rollback, was_rolled_back
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -40,7 +38,7 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
     """
     if not service.HasField("previous"):
         raise FailedPrecondition(what, "there is no previous specification to roll back to")
-    if service.update_status.state in ROLLBACK_STATES and not force:
+    if was_rolled_back(service) and not force:
         reason = "it has been rolled back already, so another rollback would restore the abandoned revision"
         raise FailedPrecondition(what, reason, "deploy the revision that you want")
     if not can_roll_back(service):
@@ -56,11 +54,7 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
 
 def note_requested_rollback(edited: Service, now_ms: int) -> None:
     """Makes the rollout of an editable service, which has got its `rollback_spec`, a rollback."""
-    status = edited.update_status
-    status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-    status.started_at_unix_ms = now_ms
-    status.message = "rollback requested"
-    status.paused_by = ""
+    start_rollback(edited, "rollback requested", now_ms)
 
 
 def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:
@@ -69,13 +63,13 @@ def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:
     The abandoned revision is no longer the stable one, so neither a failure nor healing can bring it back.
     """
     if not is_scheduled(edited) or has_fallback(edited):  # otherwise the wait is that of a run
-        edited.ClearField("wait")
+        set_wait(edited, None)
     if has_fallback(edited) and has_succeeded:
         edited.stable_revision = edited.revision
     elif has_fallback(edited):
         edited.ClearField("stable_revision")
-    if edited.update_status.state in UNFINISHED:
-        edited.update_status.restores_release = True
+    if has_unfinished_update(edited):
+        edited.rollout.update.restores_release = True
 
 
 def with_automatic_rollback(reader: StoreReader, service: Service, message: str, now_ms: int) -> Service:
@@ -94,20 +88,16 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
         message += f"; not routed again, because it now belongs to others: {', '.join(lost)}"
     if lost := _drop_taken_ports(reader, service, edited.spec):
         message += f"; not published again, because it now belongs to others: {', '.join(lost)}"
-    edited.rolls_with_pod &= bool(sidecar_target(edited.spec.task))
+    edited.rollout.rolls_with_pod &= bool(sidecar_target(edited.spec.task))
     note_last_route(edited, service, now_ms)
     start_evaluation(edited, now_ms)
     edited.has_completed = False
     if service.previous.has_completed:  # an earlier migration must not meet a later schema
         skip_run(edited, now_ms)
     if fails_requests(service):  # the figures explain the rollback
-        edited.evaluation.figures.CopyFrom(service.evaluation.figures)
-    status = edited.update_status
-    status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-    status.message = message
-    status.started_at_unix_ms = now_ms
-    status.completed_at_unix_ms = 0
-    status.is_automatic_rollback = True
+        edited.rollout.evaluation.figures.CopyFrom(service.rollout.evaluation.figures)
+    start_rollback(edited, message, now_ms)
+    edited.rollout.update.is_automatic_rollback = True
     keep_routes_and_ports(edited, service)
     restore_moving_targets(edited, service.previous.spec)
     return edited

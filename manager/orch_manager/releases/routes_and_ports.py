@@ -42,9 +42,10 @@ from orch_model.ingress.syntax import route_name
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_standalone, is_stopped
-from orch_model.services.releases import UNFINISHED, is_leaving
+from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.rollout_status import has_lasted, monitor_period_ms
+from orch_model.services.rollouts import has_unfinished_update
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import RouteOrPort, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
@@ -103,7 +104,7 @@ def keep_routes_and_ports(edited: Service, service: Service) -> None:
     declared = _declared(service, edited.spec)
     listed = _by_key(service.routes_and_ports)
     kept = {key: each for key, each in listed.items() if _is_part_of_move(each, is_declared=key in declared)}
-    if edited.update_status.state in UNFINISHED:
+    if has_unfinished_update(edited):
         served = _served(service)
         dropped = _not_replaced(_declared(service, edited.previous.spec), declared, service.id)
         for key, each in dropped.items():
@@ -181,9 +182,9 @@ class _Claimant:
         self.declared = _declared(service, service.spec)
         self.listed = _by_key(service.routes_and_ports)
         #: The service with whose answers this one's are compared (see `http_errors`).
-        self.old_service_id = service.evaluation.old_service_id
+        self.old_service_id = service.rollout.evaluation.old_service_id
         self.is_leaving = is_leaving(service)
-        self.has_succeeded = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED
+        self.has_succeeded = service.rollout.phase == objects.ROLLOUT_PHASE_SUCCEEDED
 
     @cached_property
     def _tasks(self) -> list[Task]:
@@ -201,8 +202,8 @@ class _Claimant:
 
     @property
     def is_failing(self) -> bool:
-        has_failed = self.service.rollout_phase in (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED)
-        return has_failed or self.service.evaluation.cause == objects.CAUSE_RESTARTING
+        has_failed = self.service.rollout.phase in (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED)
+        return has_failed or self.service.rollout.evaluation.cause == objects.CAUSE_RESTARTING
 
     @cached_property
     def is_ready(self) -> bool:
@@ -271,7 +272,7 @@ class _Claimant:
 
     def drop_expired(self) -> None:
         """Drops what was kept for the previous revision, once the rollout has ended."""
-        if self.service.update_status.state not in UNFINISHED:
+        if not has_unfinished_update(self.service):
             for key, each in list(self.listed.items()):
                 if not _is_part_of_move(each, is_declared=key in self.declared):
                     del self.listed[key]
@@ -341,11 +342,11 @@ def _settled(claimants: Sequence[_Claimant], now_ms: int) -> list[Service]:
     for claimant in claimants:
         if (
             claimant.listed != _by_key(claimant.service.routes_and_ports)
-            or claimant.old_service_id != claimant.service.evaluation.old_service_id
+            or claimant.old_service_id != claimant.service.rollout.evaluation.old_service_id
         ):
             edited = copy_of(claimant.service)
             _store(edited, claimant.listed)
-            edited.evaluation.old_service_id = claimant.old_service_id
+            edited.rollout.evaluation.old_service_id = claimant.old_service_id
             if not edited.pending_delete:
                 note_last_route(edited, claimant.service, now_ms)
             changed.append(edited)

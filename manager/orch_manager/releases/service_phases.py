@@ -20,24 +20,25 @@ from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollout_status import (
     RolloutInputs,
-    RolloutStatus,
     evaluate_rollout,
     has_lasted,
     monitor_period_ms,
     start_evaluation,
+    status_after,
 )
+from orch_model.services.rollouts import RolloutEvent, has_paused_update, is_undecided
 from orch_model.services.vacancies import is_unplaced
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Node, Service, Task
 
-_GOOD: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORED, objects.ROLLOUT_PHASE_CANARY)
+_GOOD: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORING, objects.ROLLOUT_PHASE_CANARY)
 
 
 def needs_evaluation(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is being evaluated. A crash counts until its whole stack has been deployed."""
-    if is_standalone(service) or (is_stopped(service) and not service.is_skipped):
+    if is_standalone(service) or (is_stopped(service) and not service.rollout.is_skipped):
         return False
-    has_worked = service.rollout_phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
+    has_worked = service.rollout.phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
     return not has_worked or (not service.is_pending_removal and is_being_evaluated(reader, service.stack_id))
 
 
@@ -55,23 +56,23 @@ def record_rollout_status(
     inputs = _rollout_inputs(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
     status = evaluate_rollout(inputs)
     edited = copy_of(service)
-    is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.rollout_phase != status.phase
+    is_new_failure = status.cause == objects.CAUSE_CRASH_LOOP and service.rollout.phase != status.phase
     if is_new_failure and _others_are_starting(transaction, service):
         # Many applications exit until their database is up, so the crashes so far do not count.
-        edited.evaluation.excused_until_unix_ms = transaction.now_unix_ms
+        edited.rollout.evaluation.excused_until_unix_ms = transaction.now_unix_ms
         status = evaluate_rollout(replace(inputs, service=edited))
     if status.phase in _GOOD and has_fallback(service) and not _pod_works(transaction, service):
-        status = RolloutStatus(objects.ROLLOUT_PHASE_IN_PROGRESS)
+        status = status_after(service, RolloutEvent.RESTARTED)
     heartbeats = Heartbeats(transaction.now_unix_ms, silence_s)
     if status.phase in _GOOD and _awaits_heartbeat(transaction, inputs, heartbeats):
         return transaction.now_unix_ms + HEARTBEAT_CHECK_MS
     if _replaces_with_nothing(transaction, service):
-        status = RolloutStatus(objects.ROLLOUT_PHASE_FAILED, objects.CAUSE_UNPLACED)
-    edited.rollout_phase = status.phase
+        status = status_after(service, RolloutEvent.FAILED, objects.CAUSE_UNPLACED)
+    edited.rollout.phase = status.phase
     # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
-    if status.cause != service.evaluation.cause:
-        edited.evaluation.cause = status.cause
-        edited.evaluation.task_id = status.task_id
+    if status.cause != service.rollout.evaluation.cause:
+        edited.rollout.evaluation.cause = status.cause
+        edited.rollout.evaluation.task_id = status.task_id
     # A service without tasks succeeds, but that says nothing about its applications.
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
     if status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and can_become_stable:
@@ -88,7 +89,7 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
     """
     main, *sidecars = rollout_members(transaction, service)
     if main.id != service.id:
-        return main.rollout_phase in _GOOD
+        return main.rollout.phase in _GOOD
     for sidecar in sidecars:
         tasks = transaction.find(Task, service_id=sidecar.id)
         status = evaluate_rollout(_rollout_inputs(transaction, sidecar, tasks, transaction.now_unix_ms))
@@ -127,7 +128,7 @@ def _displaces_others(reader: StoreReader, service: Service) -> bool:
 
 def _is_recovery_unconfirmed(inputs: RolloutInputs, heartbeats: Heartbeats) -> bool:
     """Returns whether a crash loop may only seem to have ended, because a node has died since the last start."""
-    if inputs.service.evaluation.cause != objects.CAUSE_CRASH_LOOP:
+    if inputs.service.rollout.evaluation.cause != objects.CAUSE_CRASH_LOOP:
         return False
     period_ms = monitor_period_ms(inputs.service)
     restarted = (task for task in inputs.tasks if task.restart_count and task_states.is_serving(task))
@@ -145,7 +146,7 @@ def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     """Starts a new evaluation for a decided service that does not work now. A deploy also checks unchanged services."""
-    if service.rollout_phase not in (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_FAILED):
+    if service.rollout.phase not in (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_FAILED):
         return
     if is_stopped(service):  # its start begins an evaluation
         return
@@ -163,7 +164,7 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
 
 def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task]) -> bool:
     """Recognises the usual case cheaply. Evaluating every slot would slow down each deploy of a large stack."""
-    if service.rollout_phase != objects.ROLLOUT_PHASE_SUCCEEDED or not is_stable(service) or is_job(service):
+    if service.rollout.phase != objects.ROLLOUT_PHASE_SUCCEEDED or not is_stable(service) or is_job(service):
         return False
     live = list(filter(task_states.should_run, tasks))
     return len(live) == desired_tasks(service) and all(
@@ -176,7 +177,7 @@ def _rollout_inputs(
     reader: StoreReader, service: Service, tasks: Sequence[Task], now_ms: int, proven_slots: int = 0
 ) -> RolloutInputs:
     # The main service's settings say how long to watch a sidecar, and how many failures to tolerate.
-    if service.rolls_with_pod:
+    if service.rollout.rolls_with_pod:
         main = rollout_members(reader, service)[0]
         service = copy_of(service)
         service.spec.update.CopyFrom(main.spec.update)
@@ -194,7 +195,7 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
     if not crashing.stack_id:
         return False
     for other in reader.find(Service, stack_id=crashing.stack_id):
-        if other.rollout_phase != objects.ROLLOUT_PHASE_IN_PROGRESS or not is_in_release(other):
+        if not is_undecided(other) or not is_in_release(other):
             continue
         # The members of a pod wait for each other.
         if all(member.id != crashing.id and only_needs_time(reader, member) for member in pod_services(reader, other)):
@@ -204,8 +205,8 @@ def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
 
 def only_needs_time(reader: StoreReader, service: Service) -> bool:
     """Returns whether nothing is known that would keep a service's tasks from starting."""
-    is_troubled = service.evaluation.cause or service.reconcile_error
-    is_blocked = is_waiting(service) or is_stopped(service) or service.rollout_phase == objects.ROLLOUT_PHASE_PAUSED
+    is_troubled = service.rollout.evaluation.cause or service.reconcile_error
+    is_blocked = is_waiting(service) or is_stopped(service) or has_paused_update(service)
     if is_troubled or is_blocked:
         return False
     # The rollout status does not say that a job, or an old task of an update, lacks a working node.

@@ -12,6 +12,7 @@ from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.releases import is_in_release
+from orch_model.services.rollouts import release_phase
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import RolloutPhase, Service, Stack
 
@@ -21,7 +22,7 @@ _WORST_FIRST: Final = (
     objects.ROLLOUT_PHASE_PAUSED,
     objects.ROLLOUT_PHASE_CANARY,  # the services that depend on it stay in progress
     objects.ROLLOUT_PHASE_IN_PROGRESS,
-    objects.ROLLOUT_PHASE_MONITORED,
+    objects.ROLLOUT_PHASE_MONITORING,
     objects.ROLLOUT_PHASE_SUCCEEDED,
 )
 _FINAL: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_ROLLED_BACK)
@@ -43,8 +44,10 @@ class StackPhaseRecorder:
             new.current.phase == objects.ROLLOUT_PHASE_IN_PROGRESS or new.current.atomic.refusal
         ):
             self._dirty[object_id] = None
-        elif kind is Service and isinstance(old, Service) and old.rollout_phase != getattr(new, "rollout_phase", None):
-            self._dirty[old.stack_id] = None
+        elif kind is Service and isinstance(old, Service):
+            has_same_phase = isinstance(new, Service) and new.rollout.phase == old.rollout.phase
+            if not has_same_phase:
+                self._dirty[old.stack_id] = None
 
     def has_work(self) -> bool:
         """Returns whether a phase may have changed."""
@@ -63,7 +66,7 @@ class StackPhaseRecorder:
 
     def _record(self, transaction: Transaction, stack: Stack) -> None:
         services = transaction.find(Service, stack_id=stack.id)
-        found = {service.rollout_phase for service in services if is_in_release(service)}
+        found = {release_phase(service) for service in services if is_in_release(service)}
         phase = min(found, key=_WORST_FIRST.index, default=objects.ROLLOUT_PHASE_SUCCEEDED)
         if stack.current.atomic.HasField("failure") and is_open(stack):
             return  # its rollback is on the way

@@ -24,9 +24,10 @@ from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.rollout_status import start_evaluation_after_scaling
+from orch_model.services.rollouts import is_rolling_forward, is_undecided, pause_update, set_wait
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_IN_PROGRESS,
-    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_MONITORING,
     ROLLOUT_PHASE_SUCCEEDED,
     WAIT_REASON_CONDITION,
     WAIT_REASON_START,
@@ -36,11 +37,10 @@ from orch_proto.objects_pb2 import (
     Service,
     Stack,
     Task,
+    Wait,
 )
 from orch_proto.types_pb2 import (
     CANARY_STAGE_STARTING,
-    UPDATE_STATE_PAUSED,
-    UPDATE_STATE_UPDATING,
 )
 
 
@@ -53,16 +53,15 @@ def as_stopped(service: Service, now_ms: int) -> Service:
         edited.autoscale.short_since_unix_ms = 0
     if _is_spreading(service):
         # Otherwise, the start would give every slot to an unproven revision, including those that still worked.
-        edited.update_status.state = UPDATE_STATE_PAUSED
-        edited.update_status.message = "update paused: the service was stopped before it had finished"
+        pause_update(edited, "update paused: the service was stopped before it had finished")
     return edited
 
 
 def _is_spreading(service: Service) -> bool:
     """Returns whether an unproven update is under way, and the stable revision could still return to a slot."""
-    if not shares_slots(service) or is_paused_or_at_canaries(service) or service.rolls_with_pod:
+    if not shares_slots(service) or is_paused_or_at_canaries(service) or service.rollout.rolls_with_pod:
         return False
-    if service.update_status.state != UPDATE_STATE_UPDATING or service.rollout_phase == ROLLOUT_PHASE_MONITORED:
+    if not is_rolling_forward(service) or service.rollout.phase == ROLLOUT_PHASE_MONITORING:
         return False
     return len(service.previous.lost_slots) < (desired_tasks(service) or 1)
 
@@ -71,28 +70,29 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
     """Returns a copy of a stopped service that runs again. The time of the stop counts towards no deadline."""
     edited = copy_of(service)
     edited.stopped_since_unix_ms = 0
-    if service.wait.reason == WAIT_REASON_STOPPED_SERVICE:  # its dependents must not copy an outdated reason
-        edited.wait.reason = WAIT_REASON_UNCHECKED
-        edited.wait.message = UNCHECKED
-    if is_job(service) or service.is_skipped:
+    if service.rollout.wait.reason == WAIT_REASON_STOPPED_SERVICE:  # its dependents must not copy an outdated reason
+        edited.rollout.wait.reason = WAIT_REASON_UNCHECKED
+        edited.rollout.wait.message = UNCHECKED
+    if is_job(service) or service.rollout.is_skipped:
         return edited
     start_evaluation_after_scaling(edited, now_ms)
     edited.ClearField("global_nodes")
     if has_fallback(service) and not service.previous.has_completed:
         edited.previous.stays_stopped = True
-    if service.update_status.state == UPDATE_STATE_UPDATING:
-        edited.update_status.started_at_unix_ms = now_ms
+    if is_rolling_forward(service):
+        edited.rollout.update.started_at_unix_ms = now_ms
         if has_canary(service):
-            edited.update_status.canary = CANARY_STAGE_STARTING
+            edited.rollout.update.canary = CANARY_STAGE_STARTING
         elif unmet := _unmet_new_constraints(reader, service):
-            edited.update_status.state = UPDATE_STATE_PAUSED
-            edited.update_status.message = f"update paused: {unmet}"
+            pause_update(edited, f"update paused: {unmet}")
     # A sidecar follows its main service, and a rollout that has begun does not wait again.
     may_wait = not sidecar_target(service.spec.task) and (is_stable(service) or is_waiting(service))
     if may_wait and any(member.spec.depends_on for member in pod_services(reader, service)):
-        edited.wait.reason = WAIT_REASON_START
-        edited.wait.message = UNCHECKED
-        edited.wait.since_unix_ms = service.wait.since_unix_ms or now_ms
+        wait = Wait(
+            reason=WAIT_REASON_START, message=UNCHECKED, since_unix_ms=service.rollout.wait.since_unix_ms or now_ms
+        )
+        wait.accepts_stable = service.rollout.wait.accepts_stable
+        set_wait(edited, wait)
     return edited
 
 
@@ -103,7 +103,7 @@ def _unmet_new_constraints(reader: StoreReader, service: Service) -> str:
     """
     constraints = constraints_of(service.spec.task)
     is_new = has_fallback(service) and constraints != constraints_of(service.previous.spec.task)
-    if not is_new or is_global(service) or service.rolls_with_pod:
+    if not is_new or is_global(service) or service.rollout.rolls_with_pod:
         return ""
     return unmet_reason(constraints, reader.all(Node))
 
@@ -119,29 +119,29 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
         other, slots = found
         unmet = unmet_condition(dependency, other, slots)
         if unmet and _is_on_its_way(reader, other, service, find):
-            edited.wait.service = unmet.service
-            edited.wait.message = unmet.message
+            edited.rollout.wait.service = unmet.service
+            edited.rollout.wait.message = unmet.message
             return edited
     if service.is_pending_removal and _is_release_on_its_way(reader, service, find):
-        edited.wait.service = ""
-        edited.wait.message = "waits for the release that removes it"
+        edited.rollout.wait.service = ""
+        edited.rollout.wait.message = "waits for the release that removes it"
     elif is_stable(service):
-        edited.ClearField("wait")
+        set_wait(edited, None)
     else:  # its new revision keeps waiting
-        edited.wait.reason = WAIT_REASON_UNCHECKED
-        edited.wait.message = UNCHECKED
+        edited.rollout.wait.reason = WAIT_REASON_UNCHECKED
+        edited.rollout.wait.message = UNCHECKED
     return edited
 
 
 def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLookup) -> bool:
     """Returns whether the release that removes a service only needs time, so that the service need not start."""
     stack = reader.get(Stack, pruned.stack_id)
-    if stack is None or stack.current.phase not in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORED):
+    if stack is None or stack.current.phase not in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORING):
         return False
     for other in filter(is_in_release, reader.find(Service, stack_id=stack.id)):
-        if other.evaluation.cause or is_stopped(other):
+        if other.rollout.evaluation.cause or is_stopped(other):
             return False
-        has_worked = other.rollout_phase in (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORED)
+        has_worked = other.rollout.phase in (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORING)
         follows_others = is_scheduled(other) or sidecar_target(other.spec.task)
         if not has_worked and not follows_others and not _is_on_its_way(reader, other, pruned, find):
             return False
@@ -168,7 +168,7 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
 
 
 def _is_working(reader: StoreReader, service: Service) -> bool:
-    if service.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS:
+    if is_undecided(service):
         return True
     # A long one-shot task passes for a server before it completes.
     live = list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))

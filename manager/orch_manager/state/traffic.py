@@ -172,7 +172,7 @@ class TrafficTable:
                 if history := histories.get(each.spec_version):
                     histories[each.spec_version] = history.with_report(each.requests, each.errors, now_s)
             self._answers[service_id] = histories
-            if has_new_revision(service) or service.evaluation.old_service_id:
+            if has_new_revision(service) or service.rollout.evaluation.old_service_id:
                 self.answered.add(service_id)
                 self.on_news()
 

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from orch_manager.store.transaction import Transaction
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, Node
@@ -152,10 +153,10 @@ def test_start_first_without_room_stops_first(fields: str, reason: str, fewest_s
             history, before = History(cluster), spread(cluster)
             (plan,) = (await cluster.manager.control.stacks.plan(ApplyStackRequest(spec=shop(fields + V2)))).placements
             await cluster.deploy(shop(fields + V2))
-            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_COMPLETED
             assert spread(cluster) == before == plan.by_node
             assert reason in plan.stop_first_reason
-            assert reason in cluster.web.update_status.message
+            assert reason in cluster.web.rollout.update.message
             assert any(reason in task.stop_first_reason for task in web_tasks(cluster))
             assert history.fewest_serving == fewest_serving
             assert history.most_in_slot == 1 or ALL_AT_ONCE in fields

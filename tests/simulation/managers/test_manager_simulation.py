@@ -12,6 +12,7 @@ from orch_consensus.errors import ProposalError
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
+from orch_model.services.rollouts import update_state
 from orch_proto.objects_pb2 import Cluster, Config, Node, NodeState, Service, Stack, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import UpdateState
@@ -168,7 +169,7 @@ def test_failing_update_pauses_or_rolls_back() -> None:
         await cluster.apply(stack(desired))
         await asyncio.sleep(5)
         current = cluster.store.all(Service)[0]
-        assert current.update_status.state in (state, 6), current.update_status
+        assert update_state(current) in (state, 6), current.rollout.update
         retained = [task for task in cluster.store.all(Task) if task.id in first and task.status.state == 512]
         assert len(retained) == 3, "only the first slot was touched"
         await asyncio.sleep(30)
@@ -180,7 +181,7 @@ def test_failing_update_pauses_or_rolls_back() -> None:
     assert list(paused.spec.task.container.env) == ["BROKEN=yes"]
     rolled_back = run(scenario(3, 4))
     assert not rolled_back.spec.task.container.env
-    assert rolled_back.update_status.state == 6
+    assert update_state(rolled_back) == 6
 
 
 def test_redeploy_resumes_paused_update() -> None:
@@ -198,15 +199,15 @@ def test_redeploy_resumes_paused_update() -> None:
         desired.task.container.env.append("NEW=yes")
         await cluster.apply(stack(desired))
         await asyncio.sleep(5)
-        assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_PAUSED
+        assert update_state(cluster.store.all(Service)[0]) == UpdateState.UPDATE_STATE_PAUSED
         release = cluster.store.all(Stack)[0].current.number
         cluster.behaviour.broken_env = ""
         await cluster.apply(stack(desired))
-        assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_UPDATING
+        assert update_state(cluster.store.all(Service)[0]) == UpdateState.UPDATE_STATE_UPDATING
         assert cluster.store.all(Stack)[0].current.number == release
         await cluster.converge()
         await asyncio.sleep(7)  # the evaluation waits for a heartbeat, and looks for it once a second
-        assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_COMPLETED
+        assert update_state(cluster.store.all(Service)[0]) == UpdateState.UPDATE_STATE_COMPLETED
         await cluster.finish()
 
     run(scenario())

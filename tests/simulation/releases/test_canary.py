@@ -17,6 +17,7 @@ from orch_cli.output.tasks import task_rows
 from orch_docker.service_to_docker import service_document
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
+from orch_model.services.rollouts import update_state
 from orch_model.services.task_counts import count_tasks
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -96,7 +97,7 @@ def test_an_update_waits_for_promotion(
             with pytest.raises(FailedPrecondition, match="no canary"):
                 await request(cluster, promote=True)
             await request(cluster, restart=True)
-            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_COMPLETED
             await cluster.roll_back()
             assert serving(cluster) == {1: replicas}, "neither a restart nor a rollback stops"
 
@@ -204,7 +205,7 @@ def test_a_paused_update_does_not_spread(replicas: int, order: str) -> None:
             expected_tasks = serving(cluster)[1]
             host_of(cluster, 1).connected = False
             await asyncio.sleep(40)
-            assert (cluster.web.update_status.state, serving(cluster)) == (
+            assert (update_state(cluster.web), serving(cluster)) == (
                 types.UPDATE_STATE_PAUSED,
                 {1: expected_tasks},
             )

@@ -10,6 +10,7 @@ from google.protobuf import text_format
 
 from orch_manager.state import task_states
 from orch_model.labels import is_obsolete
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan
 from orch_proto.objects_pb2 import Config, Network, Secret, Task
@@ -100,7 +101,7 @@ def test_a_rollback_undoes_the_last_deploy_only(last: str) -> None:
             await cluster.deploy(shop(V2 + last))
             await cluster.roll_back()
             assert cluster.web.spec == spec
-            assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert list(cluster.running().values()) == ["node0"] * 3
 
     run(scenario())
@@ -113,7 +114,7 @@ def test_a_placement_change_has_a_deadline_and_a_failure_action() -> None:
         async with deployed(shop()) as cluster:
             old = cluster.running()
             await cluster.deploy(shop(NOWHERE + ROLL_BACK))
-            assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert (len(cluster.running()), len(old.keys() & cluster.running())) == (3, 2)
 
     run(scenario())
@@ -135,7 +136,7 @@ def test_the_ports_of_the_stable_revision_stay_reserved(meanwhile: tuple[int, ..
                 await cluster.apply(blog)
             await asyncio.sleep(120)
             assert [port.published_port for port in cluster.web.endpoint.ports] == [8080, 8081]
-            assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert len(cluster.running()) == 3
 
     run(scenario())

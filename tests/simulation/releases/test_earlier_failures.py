@@ -35,9 +35,9 @@ def test_a_deploy_tries_again_at_once(kind: str) -> None:
             await cluster.apply(spec)
             for _ in range(100):
                 await asyncio.sleep(0.1)
-                assert all(each.rollout_phase != ROLLOUT_PHASE_FAILED for each in cluster.store.all(Service))
+                assert all(each.rollout.phase != ROLLOUT_PHASE_FAILED for each in cluster.store.all(Service))
             assert len(programs(cluster)) == (cluster.web.spec.mode.replicated.replicas or 3) * len(spec.services)
-            assert kind == "job" or cluster.web.rollout_phase == ROLLOUT_PHASE_SUCCEEDED
+            assert kind == "job" or cluster.web.rollout.phase == ROLLOUT_PHASE_SUCCEEDED
 
     run(scenario())
 
@@ -48,9 +48,9 @@ def test_the_delay_applies_again_after_that_attempt() -> None:
             cluster.behaviour.broken_env = "BROKEN=1"
             await cluster.deploy(shop(BROKEN + SLOW))
             await cluster.deploy(shop(BROKEN + SLOW))
-            evaluation = cluster.web.evaluation
+            evaluation = cluster.web.rollout.evaluation
             failed = cluster.store.get(Task, evaluation.task_id)
-            assert cluster.web.rollout_phase == ROLLOUT_PHASE_FAILED
+            assert cluster.web.rollout.phase == ROLLOUT_PHASE_FAILED
             assert failed is not None
             assert failed.meta.created_at_unix_ms >= evaluation.since_unix_ms
             live = list(filter(task_states.should_run, web_tasks(cluster)))

@@ -67,12 +67,12 @@ def test_a_rollback_names_the_unmet_constraint(shape: Shape) -> None:
         for _ in range(700):
             await asyncio.sleep(1)
             [service] = world.store.all(Service)
-            if service.update_status.is_automatic_rollback:
+            if service.rollout.update.is_automatic_rollback:
                 break
-        assert "node.labels.disk==ssd" in service.update_status.message
+        assert "node.labels.disk==ssd" in service.rollout.update.message
         await world.settle()
         [service] = world.store.all(Service)
-        assert service.update_status.message.startswith("rollback completed: no node meets the placement constraint")
+        assert service.rollout.update.message.startswith("rollback completed: no node meets the placement constraint")
         [problem] = await world.api.cluster.status("shop")
         assert "node.labels.disk==ssd" in problem.cause
 

@@ -24,7 +24,7 @@ async def test_a_sidecar_alone_stops_at_the_canary(world: Pods) -> None:
     assert await world.release(web=web(3) | CANARY, side=side(2)) == "canary"
     assert world.pods == ["11", "11", "32"]
     await world.api.services.pause("shop_side")
-    assert (await world.api.services.get("shop_web")).update_status.paused_by
+    assert (await world.api.services.get("shop_web")).rollout.update.paused_by
     assert await world.command("resume", "side") == "canary"
     assert await world.command("promote", "side") == "done"
     assert world.pods == ["32"] * 3

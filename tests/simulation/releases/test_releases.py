@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.shop_harness import (
@@ -97,7 +98,7 @@ def test_a_failing_restart_pauses() -> None:
         async with deployed(shop(), shop(V2 + ROLL_BACK)) as cluster:
             cluster.behaviour.broken_env = "V=2"
             await request(cluster, restart=True)
-            assert (environment(cluster), cluster.web.update_status.state) == (["V=2"], types.UPDATE_STATE_PAUSED)
+            assert (environment(cluster), update_state(cluster.web)) == (["V=2"], types.UPDATE_STATE_PAUSED)
 
     run(scenario())
 
@@ -116,7 +117,7 @@ def test_an_update_can_be_paused_and_resumed() -> None:
             await edit(cluster, lambda spec: setattr(spec.mode.replicated, "replicas", 4))
             assert len(old & cluster.running().keys()) == 2
             await request(cluster, resume=True, wait_s=90)
-            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_COMPLETED
 
     run(scenario())
 

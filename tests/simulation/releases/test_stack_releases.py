@@ -9,6 +9,7 @@ import pytest
 
 import orch
 from orch._deployments import latest_deployment
+from orch_model.services.rollouts import update_state
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Secret, Service, Stack
 from orch_proto.specs_pb2 import StackSpec
@@ -150,7 +151,7 @@ def test_a_failing_rollback_does_not_return_to_the_abandoned_release() -> None:
         async with deployed(first, shop(V3)) as cluster:
             cluster.behaviour.broken_env = "V=2"
             await roll_back(cluster)
-            assert (environment(cluster), cluster.web.update_status.state) == (["V=2"], UPDATE_STATE_PAUSED)
+            assert (environment(cluster), update_state(cluster.web)) == (["V=2"], UPDATE_STATE_PAUSED)
 
     run(scenario())
 

@@ -8,6 +8,7 @@ import pytest
 
 from orch._convergence.evaluation import evaluate_service
 from orch._convergence.progress import ServiceConvergence
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from support.simulation.shop_harness import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
@@ -43,11 +44,11 @@ def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: 
             before = set(cluster.running())
             cluster.behaviour.broken_env = "V=2"
             await cluster.deploy(shop(mode + V2 + change))
-            assert types.UpdateState.Name(cluster.web.update_status.state) == f"UPDATE_STATE_{state}"
+            assert types.UpdateState.Name(update_state(cluster.web)) == f"UPDATE_STATE_{state}"
             assert len(before.intersection(cluster.running())) == kept
             assert status_of(cluster) is not ServiceConvergence.CONVERGED
             if state == "COMPLETED":
-                assert "3 of 3 tasks failed" in cluster.web.update_status.message
+                assert "3 of 3 tasks failed" in cluster.web.rollout.update.message
             if NO_RESTART in change:
                 assert (status_of(cluster), len(cluster.store.all(Task))) == (ServiceConvergence.FAILED, 6)
 
@@ -76,7 +77,7 @@ def test_a_rollback_that_continues_past_failures_is_not_a_success() -> None:
         async with deployed(shop(V2 + tolerant), shop(tolerant)) as cluster:
             cluster.behaviour.broken_env = "V=2"
             await cluster.roll_back()
-            assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert status_of(cluster) is ServiceConvergence.FAILED
 
     run(scenario())

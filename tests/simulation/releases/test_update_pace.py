@@ -9,6 +9,7 @@ import pytest
 import orch
 from orch._convergence.wait import last_progress
 from orch_manager.state import task_states
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
 from support.simulation.client_harness import (
     client,
@@ -99,7 +100,7 @@ def test_no_deploy_resumes_what_was_paused_manually(change: str) -> None:
             loaded = orch.LoadedStack(spec, (), (), "", orch.NameSource.COMMAND_LINE)
             assert "orch rollout resume shop_web" in "".join((await client(cluster).stacks.deploy(loaded)).warnings)
             await edit(cluster, lambda _: None)
-            assert cluster.web.update_status.state == types.UPDATE_STATE_PAUSED
+            assert update_state(cluster.web) == types.UPDATE_STATE_PAUSED
             await request(cluster, resume=True)
             assert serving(cluster) == ["V=2"] * 3
 

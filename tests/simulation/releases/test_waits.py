@@ -14,6 +14,7 @@ from orch_cli.output.tasks import task_reason
 from orch_docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
+from orch_model.services.rollouts import update_state
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
 from support.simulation.client_harness import (
@@ -92,9 +93,9 @@ def test_lists_and_docker_see_programs_that_are_stopping() -> None:
             await asyncio.sleep(20)
             assert (listed(cluster), counted_by_docker(cluster)) == (("1/1", 1), 1)
             await cluster.deploy(shop("mode {replicated {replicas: 1}}" + V2 + START_FIRST))
-            assert (counted_by_docker(cluster), cluster.web.update_status.completed_at_unix_ms) == (0, 0)
+            assert (counted_by_docker(cluster), cluster.web.rollout.update.completed_at_unix_ms) == (0, 0)
             await asyncio.sleep(10)
-            assert (counted_by_docker(cluster), cluster.web.update_status.state) == (1, UPDATE_STATE_COMPLETED)
+            assert (counted_by_docker(cluster), update_state(cluster.web)) == (1, UPDATE_STATE_COMPLETED)
 
     run(scenario())
 

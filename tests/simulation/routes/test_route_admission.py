@@ -169,7 +169,7 @@ async def test_an_automatic_rollback_takes_no_host(world: World) -> None:
     messages = set[str]()  # the reason of the rollback's event
     for _ in range(240):
         await asyncio.sleep(0.5)
-        messages.update(each.update_status.message for each in world.cluster.store.all(Service))
+        messages.update(each.rollout.update.message for each in world.cluster.store.all(Service))
     assert [*world.routes()] == ["a.test", "c.test"]
     assert any(re.fullmatch("rolled back: .*belongs to others: b.test", each) for each in messages)
 

@@ -332,7 +332,7 @@ def test_a_canary_of_an_idle_service() -> None:
         await cluster.fall_asleep()
         await cluster.apply(sleepy(f"{V2} canary {{replicas: 1}}"))
         await cluster.stay_awake()
-        assert cluster.web.update_status.canary == CANARY_STAGE_WAITING
+        assert cluster.web.rollout.update.canary == CANARY_STAGE_WAITING
         assert len({task.spec_version for task in cluster.store.find(Task, service_id=cluster.web.id)}) == 2
         await request(cluster, promote=True)
         await asyncio.sleep(ASLEEP_S)

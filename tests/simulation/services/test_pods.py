@@ -13,6 +13,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks
+from orch_model.services.rollouts import update_state
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -130,7 +131,7 @@ def test_a_broken_sidecar_costs_no_start_first_pod(action: types.FailureAction.V
         await asyncio.sleep(5)
         assert {task.id for task in cluster.store.all(Task) if task_states.is_serving(task)} == before
         assert len(cluster.ids("vpn")) == (3 if action == types.FAILURE_ACTION_PAUSE else 2)
-        (state,) = (each.update_status.state for each in cluster.store.find(Service, name="shop_app"))
+        (state,) = (update_state(each) for each in cluster.store.find(Service, name="shop_app"))
         assert state in (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_COMPLETED)
 
     simulate(scenario)
@@ -160,7 +161,7 @@ async def test_a_sidecar_finishes_an_update_of_its_own(cluster: PodCluster) -> N
         spec = copy_spec(app.spec)
         spec.task.container.env.append("V=2")
         edited = with_new_spec(app, spec, transaction.now_unix_ms)
-        edited.rolls_with_pod = False
+        edited.rollout.rolls_with_pod = False
         transaction.update(edited)
 
     await cluster.store.update(write, reason="test")
@@ -197,7 +198,7 @@ async def test_members_come_and_go(cluster: PodCluster) -> None:
     await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=SERVICE, reference="shop_vpn"))
     await asyncio.sleep(2)
     assert not any(agent.running() for agent in cluster.agents)
-    assert "shop_vpn, which was removed" in cluster.store.all(Service)[0].wait.message
+    assert "shop_vpn, which was removed" in cluster.store.all(Service)[0].rollout.wait.message
     await cluster.settle(vpn, app)
     await cluster.remove("shop")
     await cluster.converge()
@@ -265,6 +266,6 @@ async def test_a_sidecar_that_loses_its_target_leaves_the_wait_of_its_pod(cluste
     await cluster.call(LOCAL, "Remove", control.RemoveRequest(kind=types.OBJECT_KIND_SERVICE, reference="shop_proxy"))
     await asyncio.sleep(0.5)
     (waiting,) = cluster.store.find(Service, name="shop_app")
-    assert "which was removed" in waiting.wait.message
+    assert "which was removed" in waiting.rollout.wait.message
     await asyncio.sleep(0.5)
     assert cluster.store.get(Service, waiting.id) == waiting

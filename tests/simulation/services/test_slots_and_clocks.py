@@ -12,6 +12,7 @@ from orch_manager.dispatcher.task_statuses import to_leader_time
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.services import restart
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import Spec
 from orch_proto.dispatcher_pb2 import StatusBatch
@@ -119,7 +120,7 @@ def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset
             if new_leader:
                 await cluster.start()
             await asyncio.sleep(25)
-            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
+            assert update_state(cluster.web) == types.UPDATE_STATE_COMPLETED
 
     run(scenario())
 
@@ -146,7 +147,7 @@ def test_the_clock_may_step_inside_a_transaction(monkeypatch: pytest.MonkeyPatch
             for _ in range(15):
                 assert len(programs(cluster)) <= 1, reading
                 await asyncio.sleep(1)
-            assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED, reading
+            assert update_state(cluster.web) == types.UPDATE_STATE_COMPLETED, reading
             return has_stepped
 
     monkeypatch.setattr(LoopClock, "unix_ms", read_and_count)

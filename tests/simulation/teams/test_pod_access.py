@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from orch_model.labels import NAMESPACE_LABEL
+from orch_model.services.rollouts import update_state
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service
@@ -51,7 +52,7 @@ async def test_an_automatic_rollback_joins_no_pod(cluster: PodCluster) -> None:
         agent.end_programs(types.TASK_STATE_FAILED, service_name="shop_app")
     await asyncio.sleep(10)
     assert not any(task.target_task_id for task in cluster.live("app"))
-    assert cluster.store.find(Service, name="shop_app")[0].update_status.state == types.UPDATE_STATE_PAUSED
+    assert update_state(cluster.store.find(Service, name="shop_app")[0]) == types.UPDATE_STATE_PAUSED
 
 
 def without_stack(name: str, target: str = "") -> ServiceSpec:

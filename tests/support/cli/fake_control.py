@@ -87,8 +87,8 @@ class FakeControl(ControlServicer):
         for service in self.services():
             tasks = [task for task in self.objects[OBJECT_KIND_TASK].values() if task.service_id == service.id]
             status = evaluate_rollout(RolloutInputs(service, tasks, lambda _: False, now_unix_ms()))
-            if (status.phase, status.cause) != (service.rollout_phase, service.evaluation.cause):
-                service.rollout_phase, service.evaluation.cause = status.phase, status.cause
+            if (status.phase, status.cause) != (service.rollout.phase, service.rollout.evaluation.cause):
+                service.rollout.phase, service.rollout.evaluation.cause = status.phase, status.cause
                 self.notify(control.WATCH_ACTION_UPDATED, wrap(OBJECT_KIND_SERVICE, service))
 
     def drop(self, kind: int, identifier: str) -> None:

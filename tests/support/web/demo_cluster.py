@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2
 from support.cluster.playground_driver import Playground, wait_for
 from support.web.users import add_user, environment
@@ -70,7 +71,7 @@ def disturb(playground: Playground) -> None:
     _deploy(playground, "eve", "billing", ("billing-worker:1.12.4", "billing-worker:1.13.0"), detach=True)
 
     def is_paused() -> bool:
-        return playground.services()["billing_worker"].update_status.state == types_pb2.UPDATE_STATE_PAUSED
+        return update_state(playground.services()["billing_worker"]) == types_pb2.UPDATE_STATE_PAUSED
 
     def memory_kills() -> int:
         return sum("memory" in task.status.error for task in playground.tasks("shop_cart"))

@@ -14,6 +14,7 @@ from orch._convergence.wait import is_stuck
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import FailureReason, HealthState, RestartCondition, TaskState, UpdateState
 from support.cli.fake_control import exit_status
+from support.rollouts import set_update_state
 
 PENDING, STARTING, RUNNING = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING
 SHUTDOWN, FAILED = TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_FAILED
@@ -81,9 +82,9 @@ def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
     assert evaluate_service(service, tasks[:1]).status is ServiceConvergence.WORKING
     assert evaluate_service(service, tasks).status is ServiceConvergence.CONVERGED
     tasks[0].spec_version, tasks[0].spec.container.image = 4, "web:0"
-    service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    set_update_state(service, UpdateState.UPDATE_STATE_UPDATING)
     assert evaluate_service(service, tasks).status is ServiceConvergence.WORKING
-    service.update_status.state = UpdateState.UPDATE_STATE_COMPLETED
+    set_update_state(service, UpdateState.UPDATE_STATE_COMPLETED)
     assert evaluate_service(service, tasks).status is ServiceConvergence.CONVERGED
 
 
@@ -119,7 +120,7 @@ def test_tasks_of_an_older_specification_are_not_up_to_date() -> None:
     assert evaluate_service(service, [make_task(make_service(1, revision=4), 1, RUNNING)]).up_to_date == 0
     misplaced = make_task(service, 1, RUNNING)
     misplaced.spec.placement.constraints.append("node.role==worker")
-    service.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    set_update_state(service, UpdateState.UPDATE_STATE_UPDATING)
     assert evaluate_service(service, [misplaced]).up_to_date == 0
 
 
@@ -136,7 +137,7 @@ def test_a_running_update_is_waited_for() -> None:
         UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
     }
     for state, status in expected.items():
-        service.update_status.state = state
+        set_update_state(service, state)
         assert evaluate_service(service, tasks).status is status
 
 
@@ -234,10 +235,10 @@ def test_a_rollback_names_the_crash_that_caused_it() -> None:
     service = make_service(1)
     crashed = make_task(make_service(1, revision=6), 1, FAILED, SHUTDOWN, error="exit 3")
     tasks = [make_task(service, 1, RUNNING), crashed]
-    service.update_status.message = "stopped"
-    service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
+    service.rollout.update.message = "stopped"
+    set_update_state(service, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED)
     assert evaluate_service(service, tasks).reason == "stopped (web.1 failed: exit 3)"
-    service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
+    set_update_state(service, UpdateState.UPDATE_STATE_PAUSED)
     assert evaluate_service(service, tasks).reason == "stopped"
 
 

@@ -26,7 +26,7 @@ def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Servi
             task.desired_state = task_states.SHUTDOWN if task_states.is_terminal(task) else task_states.RUNNING
             tasks.append(task)
     status = evaluate_rollout(RolloutInputs(job, tasks, lambda _: False, now_ms=1000))
-    job.rollout_phase, job.evaluation.cause = status.phase, status.cause
+    job.rollout.phase, job.rollout.evaluation.cause = status.phase, status.cause
     return RolloutStatusReader().evaluate([job], {"job": tasks}, now_ms=1000)[0].status
 
 

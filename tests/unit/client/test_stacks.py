@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 import orch
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, UPDATE_STATE_ROLLBACK_COMPLETED
+from orch_proto.objects_pb2 import RolloutUpdate
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK
 from support.cli.fake_control import FakeControl, serving
 from support.cli.running import STACK, all_run, one_crashes
 
@@ -74,8 +75,8 @@ def test_a_rollback_of_the_latest_release_is_reported_later(tmp_path: Path) -> N
     fake = FakeControl(on_apply=all_run)
 
     async def scenario(cluster: orch.Client) -> None:
-        status = fake.objects[OBJECT_KIND_SERVICE]["id-shop_web"].update_status
-        status.state, status.completed_at_unix_ms = UPDATE_STATE_ROLLBACK_COMPLETED, 2000
+        status = fake.objects[OBJECT_KIND_SERVICE]["id-shop_web"].rollout.update
+        status.kind, status.completed_at_unix_ms = RolloutUpdate.KIND_ROLLBACK, 2000
         for deployed_at_unix_ms, outcome in ((1000, orch.Outcome.ROLLED_BACK), (3000, orch.Outcome.CONVERGED)):
             fake.objects[OBJECT_KIND_STACK]["stack1"].current.deployed_at_unix_ms = deployed_at_unix_ms
             assert [progress.outcome async for progress in cluster.stacks.wait("shop")][-1] is outcome

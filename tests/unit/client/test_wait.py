@@ -15,6 +15,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 from support.cli.fake_control import exit_status
+from support.rollouts import set_update_state
 
 EPOCH_MS = 1_000_000_000
 #: By exit status.
@@ -62,7 +63,7 @@ class Stack:
             self._evaluate(service, now_ms)
         self.progress = self.reader.evaluate(services, self.tasks, now_ms=now_ms + self._skew_ms)
         status = exit_status(self.progress)
-        assert status is None or {service.rollout_phase for service in services} <= PHASES[status]
+        assert status is None or {service.rollout.phase for service in services} <= PHASES[status]
         return status
 
     def _evaluate(self, service: Service, now_ms: int) -> None:
@@ -112,8 +113,9 @@ def test_only_an_update_tolerates_failed_slots(*, is_later: bool) -> None:
     stack = Stack("web")
     web = stack.services["web"]
     web.spec.mode.replicated.replicas, web.spec.update.max_failure_ratio = 2, 0.5
-    web.update_status.state, web.update_status.completed_at_unix_ms = types.UPDATE_STATE_COMPLETED, EPOCH_MS
-    web.evaluation.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
+    set_update_state(web, types.UPDATE_STATE_COMPLETED)
+    web.rollout.update.completed_at_unix_ms = EPOCH_MS
+    web.rollout.evaluation.since_unix_ms = EPOCH_MS + (1 if is_later else -1)
     stack.end("web")
     stack.end("web")
     status = evaluate_rollout(
@@ -126,10 +128,10 @@ def test_an_update_is_waited_out() -> None:
     """It may still be rolled back, although its task is healthy."""
     stack = Stack("web")
     web = stack.services["web"]
-    web.update_status.state = types.UPDATE_STATE_UPDATING
+    set_update_state(web, types.UPDATE_STATE_UPDATING)
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     assert stack.status(10) is None
-    web.update_status.state = types.UPDATE_STATE_COMPLETED
+    set_update_state(web, types.UPDATE_STATE_COMPLETED)
     assert stack.status(30) == 0
 
 

@@ -52,15 +52,17 @@ from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_st
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
 from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.rollouts import forget_update, has_paused_update, is_undecided, was_rolled_back
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
-    ROLLOUT_PHASE_IN_PROGRESS,
     ROLLOUT_PHASE_ROLLED_BACK,
     ROLLOUT_PHASE_SUCCEEDED,
     Config,
     Network,
     Node,
+    Rollout,
+    RolloutUpdate,
     Secret,
     Service,
     Stack,
@@ -68,16 +70,11 @@ from orch_proto.objects_pb2 import (
     Task,
 )
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
 #: The size limit of the source text stored with a stack release.
 _SOURCE_CHARACTERS: Final = 64 * 1024
 _STORED_WARNINGS: Final = 20
-_AFTER_ROLLBACK: Final = {
-    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: UpdateState.UPDATE_STATE_UPDATING,
-    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: UpdateState.UPDATE_STATE_COMPLETED,
-}
 
 
 class DeploymentPlanner:
@@ -197,7 +194,7 @@ class DeploymentPlanner:
         if not self._request.atomic_timeout_ms:
             return
         for item in (*self._result.creates, *self._result.updates):
-            if isinstance(item, Service) and is_stopped(item) and item.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS:
+            if isinstance(item, Service) and is_stopped(item) and is_undecided(item):
                 why = f"{name_of(item)} is stopped, so an atomic deploy cannot tell whether it works"
                 raise FailedPrecondition(
                     self._what, why, f"leave out --atomic, or run orch stack start {self._spec.name}"
@@ -374,11 +371,11 @@ class DeploymentPlanner:
             edited, change = with_update_resumed(current, self._now_ms)
             self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
-        elif self._restored and current.update_status.state in _AFTER_ROLLBACK:
+        elif self._restored and was_rolled_back(current) and not has_paused_update(current):
             # The service has rolled itself back to the spec that is now restored, so that no longer counts as a
             # failure.
             edited = copy_of(current)
-            edited.update_status.state = _AFTER_ROLLBACK[current.update_status.state]
+            edited.rollout.update.kind = RolloutUpdate.KIND_UPDATE
             self._review(edited)
             self._same_spec_updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
@@ -400,7 +397,7 @@ class DeploymentPlanner:
             spec=spec,
             spec_version=1,
             revision=1,
-            rolls_with_pod=bool(sidecar_target(spec.task)),
+            rollout=Rollout(rolls_with_pod=bool(sidecar_target(spec.task))),
             stack_id=self._result.stack_id,
             team=self._team,
             stopped_since_unix_ms=self._inherited_stop_ms,
@@ -444,7 +441,7 @@ class DeploymentPlanner:
         elif current.spec != spec or current.is_pending_removal:
             edited = with_new_spec(current, spec, self._now_ms, is_rollback=True)
             edited.is_pending_removal = False
-            edited.ClearField("update_status")
+            forget_update(edited)
             skip_run(edited, self._now_ms)
             self._result.updates.append(edited)
             fields = field_changes(current.spec, spec, self._network_names)
@@ -453,14 +450,14 @@ class DeploymentPlanner:
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
         else:
             edited = copy_of(current)
-            edited.ClearField("update_status")
+            forget_update(edited)
             # A rollback runs no job, but the abandoned release may have started a run with this same spec. That run may
             # finish if it has had no trouble (`evaluation.cause`). One that still waits, has crashed or has no node is
             # marked as completed, so that it gets no further task.
-            is_working = current.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS and not (
-                is_waiting(current) or is_stopped(current) or current.evaluation.cause
+            is_working = is_undecided(current) and not (
+                is_waiting(current) or is_stopped(current) or current.rollout.evaluation.cause
             )
-            if current.rollout_phase != ROLLOUT_PHASE_SUCCEEDED and not is_working:
+            if current.rollout.phase != ROLLOUT_PHASE_SUCCEEDED and not is_working:
                 skip_run(edited, self._now_ms)
             if edited != current:
                 self._same_spec_updates.append(edited)
@@ -505,7 +502,7 @@ class DeploymentPlanner:
         """
         retry_if_unwell(self._reader, edited, self._now_ms)
         name = name_of(edited)
-        user = edited.update_status.paused_by
+        user = edited.rollout.update.paused_by
         if user:
             self._result.warnings.append(
                 f"{user} has paused the update of {name}: `orch rollout resume {name}` continues it"

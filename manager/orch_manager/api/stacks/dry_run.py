@@ -28,7 +28,8 @@ from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import current_run
 from orch_model.services.modes import Slot, is_job, is_stopped, slot_of
-from orch_model.services.releases import PAUSED, effective_config, is_leaving
+from orch_model.services.releases import effective_config, is_leaving
+from orch_model.services.rollouts import copy_update, has_paused_update, set_wait
 from orch_proto.control_pb2 import LeavingTask, PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task, VolumeCopy
 
@@ -38,7 +39,7 @@ _MOST_LEAVING: Final = 100
 def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
     """Returns the orchestrator's input for a service, as if the service's dependencies were already ready."""
     ready = copy_of(service)
-    ready.ClearField("wait")
+    set_wait(ready, None)
     return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 
@@ -65,7 +66,8 @@ def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
     if main.id == service.id:
         return service
     view = copy_of(service)
-    for path in ("update_status", "spec.update", "spec.rollback", "spec.canary"):
+    copy_update(main, view)
+    for path in ("spec.update", "spec.rollback", "spec.canary"):
         effects.copy_field(main, view, path)
     return view
 
@@ -101,7 +103,7 @@ class _Rollout:
         #: Tasks that the update replaces, by slot.
         self._old: dict[Slot, list[Task]] = {}
         outdated = self._survey_slots(stopped)
-        if context.service.update_status.state in PAUSED:
+        if has_paused_update(context.service):
             outdated = []
         self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
         self._plan.replaced = len(outdated)
@@ -258,7 +260,7 @@ class DryRun:
         for service_id in service_ids:
             service = services[service_id]
             context = service_context(reader, _at_pace_of_pod(after, service), nodes_by_id, now_ms)
-            if service.pending_delete or service.is_skipped or is_stopped(service):
+            if service.pending_delete or service.rollout.is_skipped or is_stopped(service):
                 for task in context.tasks:
                     nodes.drop_task(task.id)
             else:

@@ -16,7 +16,8 @@ from orch_model.access.teams import describe_owner
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_model.services.modes import is_standalone
-from orch_model.services.releases import ROLLBACK_STATES, is_in_release
+from orch_model.services.releases import is_in_release
+from orch_model.services.rollouts import was_rolled_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, Config, Login, Network, Secret, Service, Stack
 from orch_proto.types_pb2 import Annotations
@@ -150,7 +151,7 @@ class StackMembership:
             release.keeps_pending_removals = stack.current.keeps_pending_removals
             push_release(transaction, stack, release)
         # A release that a user has partly undone must not remove the services that it was meant to replace.
-        is_undone = new is None or (isinstance(new, Service) and new.update_status.state in ROLLBACK_STATES)
+        is_undone = new is None or (isinstance(new, Service) and was_rolled_back(new))
         if is_undone and isinstance(old, Service) and is_in_release(old):
             stack.current.keeps_pending_removals = True
         stack.current.deployed_at_unix_ms = now_ms

@@ -11,8 +11,9 @@ from orch_manager.api.stacks.parts import Deployment
 from orch_manager.releases.pending_removal import as_removed, is_worth_keeping, stop_first_reasons
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
+from orch_model.services.rollouts import is_undecided
 from orch_proto.control_pb2 import CHANGE_KIND_REMOVE
-from orch_proto.objects_pb2 import ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_SUCCEEDED, Service, Stack
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Stack
 from orch_rpc.errors import PolicyRefusal
 
 
@@ -27,7 +28,7 @@ def prune_services(
     """
     written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
     useful = [service for service in pruned if is_worth_keeping(reader, service)]
-    if not any(service.rollout_phase == ROLLOUT_PHASE_IN_PROGRESS for service in written):
+    if not any(is_undecided(service) for service in written):
         # This deploy starts no rollout, but it may repeat a deploy that has not succeeded.
         is_open = stack.current.phase != ROLLOUT_PHASE_SUCCEEDED
         useful = [service for service in useful if service.is_pending_removal and is_open]

@@ -12,6 +12,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, is_stopped
+from orch_model.services.rollouts import update_state
 from orch_proto.control_pb2 import (
     CHANGE_KIND_UPDATE,
     PlanStackResponse,
@@ -72,8 +73,8 @@ def describe_set_stopped(request: SetStackStoppedRequest, what: str, transaction
             live = sum(map(should_run, transaction.find(Task, service_id=service.id)))
             if request.stop and live:  # Count these tasks here, because `DryRun` leaves out stopped services.
                 plan.placements.add(service_name=name, stopped=live)
-        if service.update_status.state != before[name].update_status.state:
-            plan.warnings.append(f"{name}: {service.update_status.message}")
+        if update_state(service) != update_state(before[name]):
+            plan.warnings.append(f"{name}: {service.rollout.update.message}")
     return plan
 
 

@@ -26,6 +26,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone, is_stopped
+from orch_model.services.rollouts import release_phase
 from orch_model.volumes.protection import pool_problem
 from orch_proto import defaults
 from orch_proto.backups_pb2 import LastingFailure
@@ -33,7 +34,7 @@ from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_CANARY,
     ROLLOUT_PHASE_IN_PROGRESS,
-    ROLLOUT_PHASE_MONITORED,
+    ROLLOUT_PHASE_MONITORING,
     Node,
     Service,
     Volume,
@@ -49,7 +50,7 @@ _STOPPED_TASKS: Final = "STOPPED_USERS"
 #: Each volume takes two of its node's transfers, and no caller gets all of those.
 _AT_ONCE: Final = defaults.VOLUME_TRANSFERS // 4
 _POLL_S: Final = 1.0
-_UNFINISHED: Final = (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORED, ROLLOUT_PHASE_CANARY)
+_UNFINISHED: Final = (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORING, ROLLOUT_PHASE_CANARY)
 
 
 def is_conversion(reader: StoreReader, request: VolumeTransfer) -> bool:
@@ -178,7 +179,7 @@ def _releasing(reader: StoreReader, copy: VolumeCopy) -> Iterator[Service]:
     for mounting in filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks})):
         stack = reader.find(Service, stack_id=mounting.stack_id) if mounting.stack_id else [mounting]
         for service in stack:
-            if service.rollout_phase in _UNFINISHED and not is_stopped(service) and not is_standalone(service):
+            if release_phase(service) in _UNFINISHED and not is_stopped(service) and not is_standalone(service):
                 yield service
 
 

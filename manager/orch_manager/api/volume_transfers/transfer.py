@@ -337,7 +337,7 @@ class Transfer(ABC):
 def _start_problem(reader: StoreReader, task: Task, node: str) -> str:
     service = reader.get(Service, task.service_id)
     if service and is_waiting(service) and task.status.unschedulable:  # the node is eligible for only its new revision
-        return f"{task.service_name} has not started yet: its release {service.wait.message}"
+        return f"{task.service_name} has not started yet: its release {service.rollout.wait.message}"
     why = task.status.error or task.status.message
     return f"{planning.names([task])} has not started on {node}: {why}; see orch ps {task.service_name}"
 

@@ -29,12 +29,12 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Node: ("status.since_unix_ms",),
     Service: (
         "meta.created_at_unix_ms",
-        "wait.since_unix_ms",
-        "evaluation.since_unix_ms",
-        "evaluation.excused_until_unix_ms",
+        "rollout.wait.since_unix_ms",
+        "rollout.evaluation.since_unix_ms",
+        "rollout.evaluation.excused_until_unix_ms",
         "unrouted_at_unix_ms",
-        "update_status.started_at_unix_ms",
-        "update_status.completed_at_unix_ms",
+        "rollout.update.started_at_unix_ms",
+        "rollout.update.completed_at_unix_ms",
         "job_status.last_execution_unix_ms",
     ),
     Task: (

@@ -23,7 +23,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.autoscale import cpu_basis, scale_down_delay_ms, set_autoscaled
 from orch_model.services.modes import desired_tasks
-from orch_model.services.releases import UNFINISHED
+from orch_model.services.rollouts import has_unfinished_update
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import HEALTH_STATE_UNHEALTHY
@@ -145,7 +145,7 @@ def _unreliable_reason(service: Service, placed: list[Task]) -> str:
     ignored.
     """
     live = [task for task in placed if task_states.should_run(task)]
-    if service.update_status.state in UNFINISHED:
+    if has_unfinished_update(service):
         return "an update has not finished"
     is_unhealthy = any(task.status.health.state == HEALTH_STATE_UNHEALTHY for task in live)
     if not live or is_unhealthy or not all(map(task_states.is_serving, live)):

@@ -20,8 +20,8 @@ from orch_manager.releases.stops import with_start_checked
 from orch_manager.state.pods import pod_services
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
-from orch_model.services.releases import ROLLING, UNFINISHED
 from orch_model.services.revisions import is_waiting, waits_for_data
+from orch_model.services.rollouts import has_running_update, has_unfinished_update
 from orch_proto.objects_pb2 import WAIT_REASON_START, Node, Service, Task, Wait
 
 
@@ -87,7 +87,7 @@ class DependencyWaits:
 
         This applies to every rollout, regardless of how it was started.
         """
-        if is_waiting(service) or service.update_status.state not in ROLLING or service.id in self._near_data:
+        if is_waiting(service) or not has_running_update(service) or service.id in self._near_data:
             return
         found = _data_obstacle(transaction, service)
         if found is None:
@@ -103,11 +103,11 @@ class DependencyWaits:
         find = partial(self._dependency, transaction)
         if is_stopped(members[0]):
             return
-        if members[0].wait.reason == WAIT_REASON_START:
+        if members[0].rollout.wait.reason == WAIT_REASON_START:
             edited = with_start_checked(transaction, members[0], find)
             if edited != members[0]:
                 transaction.stage(edited)
-            if edited.wait.reason == WAIT_REASON_START or not is_waiting(edited):
+            if edited.rollout.wait.reason == WAIT_REASON_START or not is_waiting(edited):
                 return
             members[0] = edited
         if dependencies.is_abandoned(members[0]):
@@ -119,7 +119,7 @@ class DependencyWaits:
         if found is None:
             found = _data_obstacle(transaction, members[0])
         for member in members:
-            if found is None or found.message != member.wait.message:
+            if found is None or found.message != member.rollout.wait.message:
                 transaction.stage(dependencies.with_obstacle(member, found, transaction.now_unix_ms))
 
     def _dependency(self, transaction: Transaction, name: str) -> tuple[Service, dependencies.Readiness] | None:
@@ -138,7 +138,7 @@ class DependencyWaits:
 
 
 def _data_obstacle(transaction: Transaction, service: Service) -> Wait | None:
-    if service.update_status.state not in UNFINISHED or service.is_skipped:
+    if not has_unfinished_update(service) or service.rollout.is_skipped:
         return None
     has_data = any(map(follows_data, pod_services(transaction, service)))
     return wait_for_data(transaction, service) if has_data else None

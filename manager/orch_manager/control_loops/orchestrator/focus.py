@@ -21,6 +21,7 @@ import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import islice
+from operator import attrgetter
 from typing import Final
 
 from orch_manager.control_loops.orchestrator import rolling_update, stable_revision, update_progress
@@ -36,23 +37,24 @@ from orch_model.services.job_completions import JobSlot, SlotState, current_run
 from orch_model.services.modes import Slot, is_global, is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import is_pod_release, sidecar_target
 from orch_model.services.rebalance_moves import is_moving
-from orch_model.services.releases import PAUSED, ROLLING, UNFINISHED, effective_config
+from orch_model.services.releases import effective_config
 from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.rollout_status import has_lasted
+from orch_model.services.rollouts import has_paused_update, has_running_update, has_unfinished_update, update_state
 from orch_proto.objects_pb2 import Service, Task
 
 #: How many queued slots the sample includes while no update is replacing them.
 _QUEUED_SHOWN: Final = 8
 #: The fields of a service that decide whether a slot is at rest.
-_BASIS: Final = (
+_BASIS: Final = attrgetter(
     "spec",
     "spec_version",
-    "update_status",
+    "rollout.update",
     "idle_since_unix_ms",
     "stopped_since_unix_ms",
     "pending_delete",
-    "is_skipped",
+    "rollout.is_skipped",
 )
 
 _TasksOf = Callable[[Slot], Sequence[Task]]
@@ -80,9 +82,14 @@ class _Group(enum.Enum):
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service can be reconciled from a sample of its slots, because its slots are independent."""
-    if is_waiting(service) or service.is_skipped or is_stopped(service) or stable_revision.changes_nodes(service):
+    if (
+        is_waiting(service)
+        or service.rollout.is_skipped
+        or is_stopped(service)
+        or stable_revision.changes_nodes(service)
+    ):
         return False
-    if is_pod_release(service) and service.update_status.state in ROLLING:
+    if is_pod_release(service) and has_running_update(service):
         return False  # A sidecar can fail a slot even while the main service's task in that slot is at rest.
     return not (is_standalone(service) or is_scheduled(service) or sidecar_target(service.spec.task))
 
@@ -92,7 +99,7 @@ def keeps_focus(old: Service, new: Service) -> bool:
 
     It is valid if no field has changed that decides whether a slot needs a decision.
     """
-    is_same = all(getattr(old, name) == getattr(new, name) for name in _BASIS)
+    is_same = _BASIS(old) == _BASIS(new) and has_paused_update(old) == has_paused_update(new)
     return is_same and is_waiting(old) == is_waiting(new)
 
 
@@ -176,7 +183,7 @@ class Focus:
         """Returns the tasks of the first few queued slots, by slot. An update takes its next batch from these slots."""
         service = context.service
         limit = self._queued_needed(service)
-        only_needs_time = service.update_status.state not in UNFINISHED
+        only_needs_time = not has_unfinished_update(service)
         first: _Sample = {}
         for slot in sorted(self._queued):
             tasks = tasks_of(slot)
@@ -191,7 +198,7 @@ class Focus:
         return first
 
     def _queued_needed(self, service: Service) -> int:
-        is_rolling = service.update_status.state in ROLLING
+        is_rolling = has_running_update(service)
         batch = 0
         if is_rolling:
             batch = rolling_update.batch_size(effective_config(service), outdated=len(self._queued), in_flight=0)
@@ -214,7 +221,6 @@ class Focus:
     def _is_enough(self, narrowed: ServiceContext) -> bool:
         """Returns whether the sample of slots in `narrowed` is sure to lead to the same decisions as all tasks."""
         service = narrowed.service
-        state = service.update_status.state
         live = _live(narrowed.tasks)
         if _may_have_surplus(narrowed, live):
             return False  # Choosing which tasks to stop requires comparing all slots.
@@ -224,8 +230,10 @@ class Focus:
             # Otherwise the canaries may run in additional slots, and `stable_revision.split` needs all tasks to
             # reconcile the two revisions separately.
             return is_paused_or_at_canaries(service) and len(self._queued) > max(1, service.spec.canary.replicas)
-        if state in UNFINISHED:
-            return bool(self._queued) or state in PAUSED  # With no queued slot left, a running update may be complete.
+        if has_unfinished_update(service):
+            return bool(self._queued) or has_paused_update(
+                service
+            )  # With no queued slot left, a running update may be complete.
         return self._is_enough_outside_update(service, live)
 
     def _is_enough_outside_update(self, service: Service, live: Sequence[Task]) -> bool:
@@ -236,7 +244,7 @@ class Focus:
         # last task leaves its node. A done slot in the sample answers that. Without a done slot, the only slot that
         # serves may be a queued slot that was left out. That is harmless in a new service whose tasks all just need
         # time.
-        is_only_starting = not self._changed and not service.update_status.state
+        is_only_starting = not self._changed and not update_state(service)
         return bool(self._done) or is_only_starting
 
 
@@ -281,9 +289,9 @@ def _group_in_service(slot: Slot, tasks: Sequence[Task], context: ServiceContext
 def _group_of_task(task: Task, history: Sequence[Task], context: ServiceContext, *, has_done: bool) -> _Group:
     """Classifies a slot whose only live task needs no action or timer, apart from a possible update."""
     service = context.service
-    if has_canary(service) or service.update_status.state in PAUSED:
+    if has_canary(service) or has_paused_update(service):
         return _group_while_paused(task, context)
-    if service.update_status.state in ROLLING:
+    if has_running_update(service):
         return _group_while_rolling(task, history, context, has_done=has_done)
     if not belongs_to(task, service):
         return _Group.CHANGED

@@ -8,9 +8,9 @@ from __future__ import annotations
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, is_scheduled, slot_of
-from orch_model.services.releases import PAUSED
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.rollout_status import is_periodic
+from orch_model.services.rollouts import has_paused_update
 from orch_proto.objects_pb2 import Task
 
 
@@ -21,7 +21,7 @@ def decide(context: ServiceContext) -> Decisions:
     """
     service = context.service
     decisions = Decisions()
-    if is_scheduled(service) or is_waiting(service) or service.update_status.state in PAUSED:
+    if is_scheduled(service) or is_waiting(service) or has_paused_update(service):
         return decisions  # The service's tasks are not being evaluated.
     delayed = [task for task in context.tasks if _waits_since_before_evaluation(task, context)]
     if not delayed:
@@ -43,4 +43,4 @@ def _waits_since_before_evaluation(task: Task, context: ServiceContext) -> bool:
         return False
     # A task created in this step has no creation time yet. An evaluation that starts in the future, because of a wrong
     # clock, would end every delay.
-    return 0 < task.meta.created_at_unix_ms < context.service.evaluation.since_unix_ms <= context.now_ms
+    return 0 < task.meta.created_at_unix_ms < context.service.rollout.evaluation.since_unix_ms <= context.now_ms

@@ -22,6 +22,7 @@ from orch_model.request_limits.kinds import as_duration
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import is_stopped, is_suspended
 from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.rollouts import set_wait
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import JobRun, JobStatus, RunOutcome, Service
@@ -125,7 +126,7 @@ def _evaluate(service: Service, run: JobRun, context: ServiceContext) -> None:
     elif timeout_ms and now_ms >= _after_outage(service.job_status.last_execution_unix_ms + timeout_ms, context):
         reason = f"its limit is {as_duration(timeout_ms)}"
         if _is_run_waiting(service):
-            reason += f", and it {service.wait.message}"
+            reason += f", and it {service.rollout.wait.message}"
         _stop(service, run, now_ms, objects.RUN_OUTCOME_TIMED_OUT, reason)
 
 
@@ -139,7 +140,7 @@ def _end(service: Service, run: JobRun, now_ms: int) -> None:
     status = service.job_status
     run.duration_ms = max(0, now_ms - status.last_execution_unix_ms)
     if _is_run_waiting(service):
-        service.ClearField("wait")
+        set_wait(service, None)
     if run.outcome != objects.RUN_OUTCOME_SUCCEEDED:
         status.trouble.CopyFrom(run)
         status.trouble_iteration = run.number

@@ -35,9 +35,9 @@ from orch_manager.store.schema import copy_of
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import slot_of
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import PAUSED
 from orch_model.services.restart import decide_restart
 from orch_model.services.revisions import without_new_revision
+from orch_model.services.rollouts import forget_update, has_paused_update
 from orch_proto.objects_pb2 import Task
 
 
@@ -84,8 +84,8 @@ def _own_slots(context: ServiceContext) -> Slots:
     A new pod therefore gets the sidecar's latest revision. The exception is a sidecar whose own rollout is paused.
     """
     service = copy_of(context.service)
-    if service.rolls_with_pod or service.update_status.state not in PAUSED:
-        service.ClearField("update_status")
+    if service.rollout.rolls_with_pod or not has_paused_update(service):
+        forget_update(service)
     return Slots(replace(context, service=service))
 
 
@@ -141,14 +141,14 @@ def _is_exhausted(slots: Slots, history: Sequence[Task]) -> bool:
 
 def decide_update(
     context: ServiceContext, main_tasks: Mapping[str, Task]
-) -> tuple[Decisions, rolling_update.SetUpdateState | None]:
+) -> tuple[Decisions, rolling_update.UpdateChange | None]:
     """Returns the next actions of a sidecar's update, and its new update status if that has changed.
 
     This applies `rolling_update.decide`, but requests a whole new pod wherever that would replace a task. `main_tasks`
     maps the ID of each of the sidecar's live tasks to the main service's task in the same pod.
     """
     context = replace(context, tasks=[_as_its_pod(task, main_tasks.get(task.id)) for task in context.tasks])
-    has_own_rollout = not context.service.rolls_with_pod
+    has_own_rollout = not context.service.rollout.rolls_with_pod
     decisions, change = Decisions(), None
     if has_own_rollout:
         decisions, change = rolling_update.decide(context)
@@ -160,7 +160,7 @@ def decide_update(
     slots = Slots(context)
     name = context.service.spec.annotations.name
     # A paused or reverted update withdraws its request, so a start-first pod that has not come up is dropped.
-    may_update = has_own_rollout and context.service.update_status.state not in PAUSED
+    may_update = has_own_rollout and not has_paused_update(context.service)
     for task in context.tasks:
         main = main_tasks.get(task.id)
         # Leave the pod alone if another sidecar has already requested its replacement.

@@ -15,9 +15,9 @@ from orch_model.events import failure_text
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import progress_deadline_ms
 from orch_model.services.rebalance_moves import ABANDONED, ARRIVING, LEAVING, QUEUED, describe, is_moving
-from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.rollout_status import has_lasted, monitor_period_ms
+from orch_model.services.rollouts import has_unfinished_update
 from orch_proto.objects_pb2 import MoveState, Service, Task, TaskMove
 
 
@@ -27,7 +27,7 @@ def update_obstacle(service: Service, task: Task) -> str:
     if has_canary(service):
         return "the service has a canary release"
     is_outdated = not belongs_to(task, service)
-    is_updating = is_waiting(service) or service.update_status.state in UNFINISHED
+    is_updating = is_waiting(service) or has_unfinished_update(service)
     return "the service has an unfinished update" if is_outdated or is_updating else ""
 
 

@@ -24,6 +24,7 @@ from orch_manager.control_loops.orchestrator import (
 )
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.reconciliation import Reconciliation
+from orch_manager.control_loops.orchestrator.rolling_update import UpdateChange, UpdateStep
 from orch_manager.releases.completed_work import counts_as_server_ms, has_just_completed, may_complete
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.releases.service_phases import needs_evaluation, record_rollout_status
@@ -32,12 +33,11 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import cluster_of
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.services.modes import is_global, is_job, is_scheduled, is_standalone, is_stopped
-from orch_model.services.releases import ROLLBACK_STATES, UNFINISHED
 from orch_model.services.revisions import is_waiting
+from orch_model.services.rollouts import has_unfinished_update, was_rolled_back
 from orch_model.services.workloads import Workload, workload_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import WAIT_REASON_START, Service
-from orch_proto.types_pb2 import UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 
 #: How often to check an update that is complete except for the nodes' reports on its last requests.
 _REPORT_CHECK_MS: Final = 250
@@ -51,9 +51,9 @@ def reconcile(reconciliation: Reconciliation) -> None:
     _forget_routes(reconciliation)
     sidecars.follow_stop(reconciliation.transaction, reconciliation.service)
     service = reconciliation.service
-    if service.wait.reason == WAIT_REASON_START and not is_stopped(service):
+    if service.rollout.wait.reason == WAIT_REASON_START and not is_stopped(service):
         reconciliation.wake_at(reconciliation.transaction.now_unix_ms + _START_CHECK_MS)
-    if service.is_skipped:
+    if service.rollout.is_skipped:
         _reconcile_skipped(reconciliation)
     # For a stopped scheduled job, `job_schedules` ends the current run.
     elif is_stopped(service) and not is_scheduled(service):
@@ -141,10 +141,8 @@ def _reconcile_skipped(reconciliation: Reconciliation) -> None:
     """
     live = filter(task_states.should_run, reconciliation.context().tasks)
     stops = Decisions([SetDesired(task, task_states.SHUTDOWN, "it was rolled back") for task in live])
-    state = reconciliation.service.update_status.state
-    if _change_tasks(reconciliation, stops) and state in UNFINISHED:
-        end = UPDATE_STATE_ROLLBACK_COMPLETED if state in ROLLBACK_STATES else UPDATE_STATE_COMPLETED
-        change = rolling_update.SetUpdateState(end, "rollback completed; the earlier revision is not run again")
+    if _change_tasks(reconciliation, stops) and has_unfinished_update(reconciliation.service):
+        change = UpdateChange(UpdateStep.COMPLETE, "rollback completed; the earlier revision is not run again")
         writes.write_update_state(reconciliation.transaction, reconciliation.service, change)
 
 
@@ -206,13 +204,13 @@ def _change_tasks(reconciliation: Reconciliation, decisions: Decisions) -> bool:
     return False
 
 
-def _advance_update(
-    reconciliation: Reconciliation, decisions: Decisions, change: rolling_update.SetUpdateState | None
-) -> None:
+def _advance_update(reconciliation: Reconciliation, decisions: Decisions, change: UpdateChange | None) -> None:
     if change is None:
         _change_tasks(reconciliation, decisions)
-    elif change.state == UPDATE_STATE_COMPLETED and reconciliation.awaits_reports(
-        reconciliation.transaction, reconciliation.service
+    elif (
+        change.step is UpdateStep.COMPLETE
+        and not was_rolled_back(reconciliation.service)
+        and reconciliation.awaits_reports(reconciliation.transaction, reconciliation.service)
     ):
         reconciliation.wake_at(reconciliation.transaction.now_unix_ms + _REPORT_CHECK_MS)
     else:

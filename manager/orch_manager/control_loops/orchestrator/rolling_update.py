@@ -14,6 +14,7 @@ that is not running has failed. `slot_table` explains the terms.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
@@ -43,57 +44,63 @@ from orch_model.services.canary import has_canary, next_steps
 from orch_model.services.constraints import constraints_of, first_violated, unmet_reason
 from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import (
-    PAUSED,
-    ROLLING,
     effective_config,
     fails_requests,
     request_failure,
 )
 from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.rollout_status import needs_error_rate_analysis
+from orch_model.services.rollouts import has_paused_update, has_running_update, was_rolled_back
 from orch_model.services.vacancies import is_unplaced
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import CanaryStage, FailureAction, UpdateConfig, UpdateOrder, UpdateState
+from orch_proto.types_pb2 import CanaryStage, FailureAction, UpdateConfig, UpdateOrder
+
+
+class UpdateStep(enum.Enum):
+    """What happens next to a running update or rollback as a whole."""
+
+    CONTINUE = enum.auto()
+    PAUSE = enum.auto()
+    ROLL_BACK = enum.auto()
+    COMPLETE = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
-class SetUpdateState:
-    """A change to the status of a service's rolling update. With `roll_back`, the previous spec is also restored."""
+class UpdateChange:
+    """A change to the record of a service's update. A rollback also restores the previous spec."""
 
-    state: UpdateState.ValueType
+    step: UpdateStep
+    #: The update's new message. For PAUSE and ROLL_BACK, it is only the description of the failure.
     message: str
-    roll_back: bool = False
     canary: CanaryStage.ValueType | None = None
     unplaced_before: int = 0
-    #: The description of the failure that causes the rollback, if `roll_back` is set.
-    failure: str = ""
 
 
-def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
+def decide(context: ServiceContext) -> tuple[Decisions, UpdateChange | None]:
     """Returns the next actions of a service's rolling update, and the update's new status or None.
 
     If there is a new status, there are no actions, because the status must be written first.
     """
     slots = Slots(without_stable_tasks(context))
     decisions = Decisions()
-    status = context.service.update_status
+    status = context.service.rollout.update
     # Outdated tasks can outlast an update, such as on a paused node of a global service. They are replaced here too.
-    if status.state not in ROLLING and _has_nothing_to_update(slots):
+    if not has_running_update(context.service) and _has_nothing_to_update(slots):
         return decisions, None
     config = effective_config(context.service)
     progress = measure(slots, config, decisions)
 
-    if status.state in PAUSED:
+    if has_paused_update(context.service):
         return Decisions(), None
-    if status.state in ROLLING:
+    if has_running_update(context.service):
         change = _final_status(slots, config, progress, decisions)
         if change is not None:
             return Decisions(), change
         # Replicas that lack a node anyway must not block the update. Their number is stored before they are replaced.
         unplaced = count_unplaced_before(slots, progress.outdated)
         if unplaced > status.unplaced_before:
-            return Decisions(), SetUpdateState(status.state, status.message, unplaced_before=unplaced)
+            return Decisions(), UpdateChange(UpdateStep.CONTINUE, status.message, unplaced_before=unplaced)
 
     _adopt_placement(slots, decisions)
     if waits_until(baseline_due_ms(context.service, context.leader_since_ms), context, decisions):
@@ -281,10 +288,10 @@ def _stop_first(slots: Slots, slot: Slot, decisions: Decisions, reason: str, *, 
 
 def _final_status(
     slots: Slots, config: UpdateConfig, progress: UpdateProgress, decisions: Decisions
-) -> SetUpdateState | None:
+) -> UpdateChange | None:
     """Returns the new status if the update has completed or failed, or None while it is in progress."""
     context = slots.context
-    rolling_back = context.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+    rolling_back = was_rolled_back(context.service)
     if change := _failure_status(slots, config, progress, rolling_back=rolling_back):
         return change
     if has_canary(context.service):
@@ -292,7 +299,7 @@ def _final_status(
     has_work_left = progress.outdated or progress.in_flight or progress.away
     if has_work_left or len(progress.settled) < slots.desired_count:
         return None
-    since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
+    since_ms = max(progress.last_up_ms, context.service.rollout.update.started_at_unix_ms)
     if needs_error_rate_analysis(context.service):
         # A new leader does not have the previous leader's request counts, so monitoring starts again.
         since_ms = max(since_ms, context.leader_since_ms)
@@ -305,19 +312,16 @@ def _final_status(
     failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if requests := request_failure(context.service):
         failed += f": {requests}"
-    if rolling_back and context.service.update_status.is_automatic_rollback:  # `previous` is the abandoned revision
+    if rolling_back and context.service.rollout.update.is_automatic_rollback:  # `previous` is the abandoned revision
         unmet = unmet_reason(constraints_of(context.service.previous.spec.task), context.nodes.values())
         failed += f": {unmet} of the new revision" if unmet else ""
-    if rolling_back:
-        return SetUpdateState(
-            UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}{_stop_first_note(slots)}"
-        )
-    return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}{_stop_first_note(slots)}")
+    noun = "rollback" if rolling_back else "update"
+    return UpdateChange(UpdateStep.COMPLETE, f"{noun} completed{failed}{_stop_first_note(slots)}")
 
 
 def _failure_status(
     slots: Slots, config: UpdateConfig, progress: UpdateProgress, *, rolling_back: bool
-) -> SetUpdateState | None:
+) -> UpdateChange | None:
     """Returns the status (paused or rolling back) that `failure_action` gives an update that has failed.
 
     Returns None if the update has not failed, or continues despite its failures.
@@ -326,7 +330,7 @@ def _failure_status(
         what = _unmet_constraints(slots)
         change = _on_failure(slots.service, config, what, rolling_back=False)
         # Pause even if the failure action is to continue, because that would stop the whole service.
-        return change or SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")
+        return change or UpdateChange(UpdateStep.PAUSE, what)
     failure = _failure(slots, config, progress)
     return _on_failure(slots.service, config, failure, rolling_back=rolling_back) if failure else None
 
@@ -358,7 +362,7 @@ def _update_size(slots: Slots) -> int:
     return slots.desired_count if slots.new_revision_slots is None else len(slots.new_revision_slots)
 
 
-def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | None:
+def _canary_status(slots: Slots, progress: UpdateProgress) -> UpdateChange | None:
     """Returns the status "the canary awaits promotion" once every canary slot has started, or else None.
 
     The result is also None if that status is already stored. It is stored at once, because Docker's client would soon
@@ -367,11 +371,11 @@ def _canary_status(slots: Slots, progress: UpdateProgress) -> SetUpdateState | N
     service = slots.context.service
     new = (task for task in slots.context.tasks if task_states.is_serving(task) and not slots.is_outdated(task))
     started = {*map(slot_of, new), *progress.failed, *filter(slots.is_exhausted, slots.all)}
-    is_recorded = service.update_status.canary == CanaryStage.CANARY_STAGE_WAITING
+    is_recorded = service.rollout.update.canary == CanaryStage.CANARY_STAGE_WAITING
     if is_recorded or not started.issuperset(slots.new_revision_slots or ()):
         return None
     message = f"the canary awaits promotion: {next_steps(service.spec.annotations.name)}"
-    return SetUpdateState(UpdateState.UPDATE_STATE_UPDATING, message, canary=CanaryStage.CANARY_STAGE_WAITING)
+    return UpdateChange(UpdateStep.CONTINUE, message, canary=CanaryStage.CANARY_STAGE_WAITING)
 
 
 def _stop_first_note(slots: Slots) -> str:
@@ -379,7 +383,7 @@ def _stop_first_note(slots: Slots) -> str:
 
     The status message is where users of the Docker API learn of the fallback.
     """
-    started_ms = slots.context.service.update_status.started_at_unix_ms
+    started_ms = slots.context.service.rollout.update.started_at_unix_ms
     for task in slots.context.tasks:
         if task.meta.created_at_unix_ms >= started_ms and task.stop_first_reason:
             return f"; stop-first used: {task.stop_first_reason}"
@@ -401,12 +405,12 @@ def _failure(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> st
     return f"{what}: {unmet}" if unmet else what
 
 
-def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_back: bool) -> SetUpdateState | None:
+def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_back: bool) -> UpdateChange | None:
     action = config.failure_action or FailureAction.FAILURE_ACTION_PAUSE
     if action == FailureAction.FAILURE_ACTION_CONTINUE:
         return None
     if rolling_back:
-        return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
+        return UpdateChange(UpdateStep.PAUSE, what)
     if service.previous.stays_stopped and not service.previous.lost_slots:
         # After `orch stack start`, the new revision has all slots, and would keep them if the update only paused.
         action = FailureAction.FAILURE_ACTION_ROLLBACK
@@ -414,11 +418,5 @@ def _on_failure(service: Service, config: UpdateConfig, what: str, *, rolling_ba
     # only restarted, is itself the last successful revision.
     if action == FailureAction.FAILURE_ACTION_ROLLBACK and has_fallback(service):
         stage = CanaryStage.CANARY_STAGE_WITHDRAWN if has_canary(service) else None
-        return SetUpdateState(
-            UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
-            f"rolled back: {what}",
-            roll_back=True,
-            canary=stage,
-            failure=what,
-        )
-    return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")
+        return UpdateChange(UpdateStep.ROLL_BACK, what, canary=stage)
+    return UpdateChange(UpdateStep.PAUSE, what)

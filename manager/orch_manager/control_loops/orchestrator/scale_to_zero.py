@@ -19,8 +19,8 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.autoscale import set_autoscaled, was_autoscaled
 from orch_model.services.modes import desired_tasks, routes_to_tasks
-from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.rollouts import has_unfinished_update
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, ROLLOUT_PHASE_SUCCEEDED, Service, Task
 
 #: How often to check a service whose idle period is over, while it still waits for the nodes' reports or for its tasks.
@@ -106,7 +106,7 @@ def _may_become_idle(service: Service) -> bool:
         return False
     if is_waiting(service):  # A waiting service may become idle too, and is woken when its wait ends.
         return has_fallback(service) and routes_to_tasks(service.previous.spec)
-    return service.rollout_phase == ROLLOUT_PHASE_SUCCEEDED and service.update_status.state not in UNFINISHED
+    return service.rollout.phase == ROLLOUT_PHASE_SUCCEEDED and not has_unfinished_update(service)
 
 
 def _has_settled(transaction: Transaction, service: Service) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from orch_manager.control_loops.orchestrator import pods
 from orch_manager.control_loops.orchestrator.decisions import Decisions, ServiceContext
-from orch_manager.control_loops.orchestrator.rolling_update import SetUpdateState
+from orch_manager.control_loops.orchestrator.rolling_update import UpdateChange
 from orch_manager.releases.changes import with_new_spec
 from orch_manager.releases.dependencies import with_obstacle
 from orch_manager.releases.pods import is_given_up, rollout_members, with_rollout_of
@@ -20,8 +20,8 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of
 from orch_model.services.pods import keeps_sidecar_target, pod_revision, sidecar_target
-from orch_model.services.releases import UNFINISHED
 from orch_model.services.revisions import belongs_to, is_waiting
+from orch_model.services.rollouts import forget_update, has_unfinished_update
 from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wait
 
 
@@ -95,8 +95,8 @@ def follow_count(transaction: Transaction, service: Service) -> None:
     target = target_service(transaction, service.spec)
     if missing := missing_target(transaction, service):
         edited = with_obstacle(service, missing, transaction.now_unix_ms)
-        if service.rolls_with_pod:
-            edited.ClearField("update_status")
+        if service.rollout.rolls_with_pod:
+            forget_update(edited)
     elif target is not None and is_global(target) == is_global(service):
         edited.spec.mode.CopyFrom(target.spec.mode)
         edited.idle_since_unix_ms = target.idle_since_unix_ms
@@ -136,7 +136,7 @@ def with_sidecar_tasks(reader: StoreReader, context: ServiceContext) -> ServiceC
     The main service's rollout needs these tasks to evaluate whole pods. Outside a rollout, the context is returned
     unchanged.
     """
-    if context.service.update_status.state not in UNFINISHED:
+    if not has_unfinished_update(context.service):
         return context
     by_slot: dict[Slot, list[Task]] = {}
     for sidecar in rollout_members(reader, context.service)[1:]:
@@ -161,7 +161,7 @@ def decide(reader: StoreReader, context: ServiceContext) -> Decisions:
     return pods.decide(context, tasks)
 
 
-def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
+def decide_update(reader: StoreReader, context: ServiceContext) -> tuple[Decisions, UpdateChange | None]:
     """Returns the next actions of a sidecar's update, and its new update status if that has changed.
 
     This looks up the main task of each of the sidecar's pods, and passes them to `pods.decide_update`.

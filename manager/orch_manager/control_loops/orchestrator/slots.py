@@ -51,6 +51,7 @@ from orch_model.services.modes import Slot, slot_of
 from orch_model.services.rebalance_moves import ARRIVING, LEAVING
 from orch_model.services.releases import is_paused_by_failure
 from orch_model.services.revisions import belongs_to
+from orch_model.services.rollouts import update_state
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import UPDATE_STATE_PAUSED, RestartPolicy
 
@@ -264,7 +265,7 @@ def _fallback_tasks(slots: Slots, slot: Slot, leaving: list[_Leaving]) -> Iterat
 
 
 def _is_paused(slots: Slots) -> bool:
-    return slots.new_revision_slots is not None and slots.context.service.update_status.state == UPDATE_STATE_PAUSED
+    return slots.new_revision_slots is not None and update_state(slots.context.service) == UPDATE_STATE_PAUSED
 
 
 def replacement(slots: Slots, slot: Slot, task: Task, eviction: str) -> tuple[Create | None, str]:

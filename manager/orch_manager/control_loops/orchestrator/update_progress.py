@@ -53,7 +53,7 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
 
     A crash counts if the task is a canary, never came up, or crashed within the update's `monitor` period or `delay`.
     """
-    started_ms = service.update_status.started_at_unix_ms
+    started_ms = service.rollout.update.started_at_unix_ms
     has_crashed = task_states.has_failed(task) and not restart.was_lost(task)
     if not has_crashed or task.status.timestamp_unix_ms < started_ms:
         return False
@@ -123,7 +123,7 @@ def _left_without_node(slots: Slots) -> set[Slot]:
     waiting task takes the first node that becomes free.
     """
     service = slots.context.service
-    if has_canary(service) or not service.update_status.unplaced_before:
+    if has_canary(service) or not service.rollout.update.unplaced_before:
         return set()
     unplaced = (
         slot
@@ -131,7 +131,7 @@ def _left_without_node(slots: Slots) -> set[Slot]:
         if all(is_unplaced(task) and not slots.is_outdated(task) for task in live)
     )
     oldest_first = sorted(unplaced, key=lambda slot: (slots.live[slot][0].meta.created_at_unix_ms, slot))
-    return set(oldest_first[: service.update_status.unplaced_before])
+    return set(oldest_first[: service.rollout.update.unplaced_before])
 
 
 def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
@@ -143,18 +143,18 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
     # A crash loop has pushed the first failure out of the history, so every restart would postpone `end_ms`.
     # The limit is one delay for each slot that the update has begun.
     started = slots.context.resting_done + sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
-    return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
+    return min(end_ms, slots.context.service.rollout.update.started_at_unix_ms + started * config.delay_ms)
 
 
 def _first_attempt_ms(context: ServiceContext, new: list[Task]) -> int:
     """Returns the time from which a slot's progress deadline counts, given its tasks of the new revision."""
-    started_ms = context.service.update_status.started_at_unix_ms
+    started_ms = context.service.rollout.update.started_at_unix_ms
     created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
     if awaits_promotion(context.service):
         # A canary may be replaced days later, when its node fails, so count from the newest task.
         return max(started_ms, *created_ms)
     has_node = not any(is_unplaced(task) and task_states.should_run(task) for task in new)
-    if context.service.update_status.unplaced_before and has_node:
+    if context.service.rollout.update.unplaced_before and has_node:
         # The slot may have waited a long time for a node, so count from the last change to its tasks.
         return max(started_ms, *(task.meta.updated_at_unix_ms or context.now_ms for task in new))
     # After a rollback, the slot's history also has tasks of this revision from before the update.
@@ -240,7 +240,7 @@ def _measure_running(
     It counts as failed if the limits are not applied by the progress deadline.
     """
     slot = slot_of(running[0])
-    started_ms = context.service.update_status.started_at_unix_ms
+    started_ms = context.service.rollout.update.started_at_unix_ms
     if any(map(task_states.awaits_limits, running)):
         due_ms = max(started_ms, context.leader_since_ms) + progress_deadline_ms(config)
         is_in_flight = waits_until(due_ms, context, decisions)

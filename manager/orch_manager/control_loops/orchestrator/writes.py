@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from orch_manager.clock import IdSource
-from orch_manager.control_loops.orchestrator import (
-    rolling_update,
-)
 from orch_manager.control_loops.orchestrator.decisions import (
     Action,
     Create,
@@ -15,6 +12,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetLimits,
     SetMove,
 )
+from orch_manager.control_loops.orchestrator.rolling_update import UpdateChange, UpdateStep
 from orch_manager.releases.pods import added_sidecars, as_given_up, rollback_obstacle, rollout_members
 from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volumes
 from orch_manager.releases.rollback import with_automatic_rollback
@@ -24,9 +22,9 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import has_fallback, is_waiting, without_new_revision
+from orch_model.services.rollouts import complete_update, pause_update, was_rolled_back
 from orch_model.services.standalone_runs import carry_over
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, Service, Stack, Task
-from orch_proto.types_pb2 import UpdateState
 
 
 def apply(transaction: Transaction, service: Service, action: Action, ids: IdSource) -> None:
@@ -141,37 +139,44 @@ def set_desired(transaction: Transaction, action: SetDesired) -> None:
     transaction.stage(task)
 
 
-def write_update_state(transaction: Transaction, service: Service, change: rolling_update.SetUpdateState) -> None:
-    """Stores the new status of a service's rolling update, and restores the previous spec if it rolls back.
+def write_update_state(transaction: Transaction, service: Service, change: UpdateChange) -> None:
+    """Stores a change to a service's rolling update, and restores the previous spec if the update rolls back.
 
     A rollback includes the pod's sidecars. If something prevents the rollback, the update is paused instead.
     """
     current = transaction.get(Service, service.id)
     assert current is not None
     members = rollout_members(transaction, current)
-    obstacle = rollback_obstacle(members) if change.roll_back else ""
-    if obstacle:
-        message = f"update paused: {change.failure}; {obstacle}"
-        change = rolling_update.SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, message)
-    if change.roll_back:
-        for sidecar in added_sidecars(transaction, current):
-            transaction.stage(as_given_up(sidecar))
-        for sidecar in filter(has_fallback, members[1:]):
-            transaction.stage(with_automatic_rollback(transaction, sidecar, change.message, transaction.now_unix_ms))
-        edited = with_automatic_rollback(transaction, current, change.message, transaction.now_unix_ms)
-        stack = transaction.get(Stack, service.stack_id)
-        # A service pending removal is not part of the current release.
-        if stack is not None and not service.is_pending_removal:
-            set_phase(transaction, stack, ROLLOUT_PHASE_ROLLED_BACK)
-    else:
-        edited = copy_of(current)
-        edited.update_status.state = change.state
-        edited.update_status.message = change.message
-    status = edited.update_status
-    status.unplaced_before = max(status.unplaced_before, change.unplaced_before)
+    if change.step is UpdateStep.ROLL_BACK and (obstacle := rollback_obstacle(members)):
+        change = UpdateChange(UpdateStep.PAUSE, f"{change.message}; {obstacle}")
+    edited = copy_of(current)
+    match change.step:
+        case UpdateStep.CONTINUE:
+            edited.rollout.update.message = change.message
+        case UpdateStep.PAUSE:
+            noun = "rollback" if was_rolled_back(current) else "update"
+            pause_update(edited, f"{noun} paused: {change.message}")
+        case UpdateStep.ROLL_BACK:
+            edited = _roll_back(transaction, current, members[1:], f"rolled back: {change.message}")
+        case UpdateStep.COMPLETE:
+            complete_update(edited, change.message, transaction.now_unix_ms)
+    update = edited.rollout.update
+    update.unplaced_before = max(update.unplaced_before, change.unplaced_before)
     if change.canary is not None:
-        status.canary = change.canary
-    if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
-        status.completed_at_unix_ms = transaction.now_unix_ms
-        status.ClearField("canary")
+        update.canary = change.canary
     transaction.stage(edited)
+
+
+def _roll_back(transaction: Transaction, main: Service, sidecars: list[Service], message: str) -> Service:
+    """Stores the automatic rollback of a service's sidecars and of its release. Returns the rolled-back service."""
+    now_ms = transaction.now_unix_ms
+    for sidecar in added_sidecars(transaction, main):
+        transaction.stage(as_given_up(sidecar))
+    for sidecar in filter(has_fallback, sidecars):
+        transaction.stage(with_automatic_rollback(transaction, sidecar, message, now_ms))
+    edited = with_automatic_rollback(transaction, main, message, now_ms)
+    stack = transaction.get(Stack, main.stack_id)
+    # A service pending removal is not part of the current release.
+    if stack is not None and not main.is_pending_removal:
+        set_phase(transaction, stack, ROLLOUT_PHASE_ROLLED_BACK)
+    return edited

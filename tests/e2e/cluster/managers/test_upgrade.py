@@ -245,8 +245,8 @@ def finish_releases(playground: Playground) -> None:
     assert [versions(playground, name) for name in UNFINISHED_STACKS] == [[1, 2], [1, 2], [1, 1]]
     services = playground.services()
     assert all(has_fallback(services[f"{name}_web"]) for name in UNFINISHED_STACKS)
-    assert services["paused_web"].update_status.paused_by
-    assert services["waiting_web"].wait.service == "waiting_migrate"
+    assert services["paused_web"].rollout.update.paused_by
+    assert services["waiting_web"].rollout.wait.service == "waiting_migrate"
     serving = task_processes(playground.running("waiting_web"))
 
     playground.orch("rollout", "resume", "--detach", "paused_web")

@@ -91,7 +91,7 @@ def test_access_rules_outlast_dockers_commands_and_a_restore(tmp_path: Path, bus
         return result
 
     def has_succeeded() -> bool:
-        return all(each.rollout_phase == ROLLOUT_PHASE_SUCCEEDED for each in playground.services().values())
+        return all(each.rollout.phase == ROLLOUT_PHASE_SUCCEEDED for each in playground.services().values())
 
     def admitted() -> set[str]:
         with suppress(OSError):

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import orch
+from orch_model.services.rollouts import update_state
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, UPDATE_STATE_ROLLBACK_COMPLETED
 from support.cluster.playground_driver import on_node, wait_for
@@ -214,7 +215,7 @@ def test_a_healthy_release_that_answers_500_is_rolled_back(lab: Lab) -> None:
     web["environment"] = {"VERSION": "2", "STATUS": "500"}
 
     def is_rolled_back() -> bool:
-        return lab.playground.services()["analysis_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
+        return update_state(lab.playground.services()["analysis_web"]) == UPDATE_STATE_ROLLBACK_COMPLETED
 
     with posting(sites, pause_s=0.1) as tally:
         tally.wait_for_more(20)

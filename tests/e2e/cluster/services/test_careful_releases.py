@@ -17,7 +17,7 @@ from string import Template
 import pytest
 
 from orch_cli.errors import EXIT_ERROR, EXIT_ROLLED_BACK
-from orch_model.services.releases import UNFINISHED
+from orch_model.services.rollouts import has_unfinished_update, update_state
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED
 from orch_proto.types_pb2 import TASK_STATE_RUNNING, UPDATE_STATE_ROLLBACK_COMPLETED
 from support.cluster.migrating_app import build_images
@@ -101,8 +101,7 @@ def serves_only(shop: Playground, version: str) -> bool:
 def has_settled(shop: Playground) -> bool:
     """Returns whether the rollouts have ended or wait for a dependency, and the replaced tasks have stopped."""
     is_rolling = any(
-        service.update_status.state in UNFINISHED and not service.HasField("wait")
-        for service in shop.services().values()
+        has_unfinished_update(service) and not service.rollout.HasField("wait") for service in shop.services().values()
     )
     return not is_rolling and not any(
         task.status.state == TASK_STATE_RUNNING < task.desired_state for task in shop.tasks()
@@ -158,7 +157,7 @@ def test_a_crashing_release(shop: Playground) -> None:
     with losing_no_request(shop, then_serves=FIRST):
         result = deploy(shop, release(tag="2", fault="crashes"), ok=False)
         assert result.status == EXIT_ROLLED_BACK, result
-    assert shop.services()["shop_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
+    assert update_state(shop.services()["shop_web"]) == UPDATE_STATE_ROLLBACK_COMPLETED
     assert query(shop, "TABLE alembic_version") == "schema2"
 
 
@@ -191,7 +190,7 @@ def test_a_rollback_after_a_migration(shop: Playground) -> None:
     with losing_no_request(shop, then_serves=FIRST):
         deploy(shop, release(tag="2"))
         wait_for(
-            lambda: shop.services()["shop_web"].rollout_phase == ROLLOUT_PHASE_SUCCEEDED,
+            lambda: shop.services()["shop_web"].rollout.phase == ROLLOUT_PHASE_SUCCEEDED,
             "a successful rollout",
             LIMIT_S,
         )
@@ -213,12 +212,12 @@ def test_a_release_that_answers_500(shop: Playground) -> None:
                 client.kill()
         assert client.returncode == -signal.SIGKILL
         deployed_s = time.monotonic()
-        wait_for(lambda: shop.services()["shop_web"].update_status.is_automatic_rollback, "the rollback", 30)
+        wait_for(lambda: shop.services()["shop_web"].rollout.update.is_automatic_rollback, "the rollback", 30)
         print(f"\nthe rollback began after {time.monotonic() - deployed_s:.1f} s")
         wait_for(lambda: has_settled(shop), "the end of the rollback", LIMIT_S)
     last_error_s = max(tally.last_failure_s for tally in tallies) - deployed_s
     print(f"the last request failed after {last_error_s:.1f} s")
     assert 0 < last_error_s < 30
     assert not [failure for tally in tallies for failure in tally.failures if "status 500" not in failure]
-    assert shop.services()["shop_web"].update_status.state == UPDATE_STATE_ROLLBACK_COMPLETED
+    assert update_state(shop.services()["shop_web"]) == UPDATE_STATE_ROLLBACK_COMPLETED
     assert serves_only(shop, FIRST)

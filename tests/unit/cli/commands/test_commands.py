@@ -22,6 +22,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState, UpdateState
 from orch_rpc.errors import NotFound
 from support.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of
 from support.cli.running import RUNNING, STACK, all_run, one_crashes, run
+from support.rollouts import set_update_state
 
 
 async def nothing_fits(fake: FakeControl) -> AsyncIterator[None]:
@@ -93,8 +94,8 @@ def test_a_rolled_back_update_has_status_3(tmp_path: Path) -> None:
         for service in fake.services():
             for slot in (1, 2):
                 fake.set_task(service, slot, RUNNING)
-            service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
-            service.update_status.message = "rolled back: 1 of 1 slots failed"
+            set_update_state(service, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED)
+            service.rollout.update.message = "rolled back: 1 of 1 slots failed"
             fake.put(4, service)
             yield
 
@@ -291,7 +292,7 @@ class RollsItselfBack(FakeControl):
         response = await super().ApplyStack(request, context)
         response.release, response.last_successful_release = 2, 1
         for service in self.services():
-            service.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
+            set_update_state(service, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED)
         return response
 
     async def DiffStack(self, *_: Any) -> Any:  # noqa: N802

@@ -10,8 +10,8 @@ import pytest
 from orch import ClusterProblem, Severity
 from orch_cli.commands.status import print_problems
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
-from orch_proto.objects_pb2 import Service
-from orch_proto.types_pb2 import CANARY_STAGE_WAITING, OBJECT_KIND_SERVICE, UPDATE_STATE_UPDATING
+from orch_proto.objects_pb2 import RolloutUpdate, Service
+from orch_proto.types_pb2 import CANARY_STAGE_WAITING, OBJECT_KIND_SERVICE
 from orch_rpc.errors import FailedPrecondition
 from support.cli.fake_control import FakeControl, orch, serving
 
@@ -72,8 +72,8 @@ def test_a_canary_is_mentioned_without_a_leader(tmp_path: Path) -> None:
             yield ClusterEvent()
 
     async def scenario() -> None:
-        waiting = {"canary": CANARY_STAGE_WAITING, "state": UPDATE_STATE_UPDATING}
-        manager, canary = Leaderless(), Service(id="web", update_status=waiting)
+        waiting = RolloutUpdate(kind=RolloutUpdate.KIND_UPDATE, canary=CANARY_STAGE_WAITING)
+        manager, canary = Leaderless(), Service(id="web", rollout={"update": waiting})
         canary.spec.endpoint.routes.add(host="a.test", port=80)
         manager.put(OBJECT_KIND_SERVICE, canary)
         async with serving(tmp_path, manager) as host:

@@ -15,6 +15,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_PAUSED, UPDAT
 from orch_rpc.errors import FailedPrecondition
 from support.cli.fake_control import FakeControl, wrap
 from support.cli.running import STACK, run
+from support.rollouts import set_update_state
 
 
 @dataclass
@@ -104,9 +105,9 @@ def test_a_stack_stands_for_its_services_with_a_rollout(tmp_path: Path, fake: Re
     """Services without a rollout are left alone, and a stack without any is an error."""
     for verb in ("pause", "resume", "promote"):
         assert run(tmp_path, fake, "rollout", verb, "shop").status == 1
-    fake.named("shop_web").update_status.state = UPDATE_STATE_UPDATING
+    set_update_state(fake.named("shop_web"), UPDATE_STATE_UPDATING)
     assert run(tmp_path, fake, "rollout", "pause", "shop").status == 0
-    fake.named("shop_web").update_status.state = UPDATE_STATE_PAUSED
+    set_update_state(fake.named("shop_web"), UPDATE_STATE_PAUSED)
     assert run(tmp_path, fake, "rollout", "resume", "--detach", "shop").status == 0
     assert fake.calls == ["pause shop_web", "resume shop_web"]
 

@@ -28,6 +28,7 @@ from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState, UpdateState
 from orch_support.text import format_duration, natural_key
 from support.cluster.playground_driver import wait_for
+from support.rollouts import set_update_state
 
 NAME, SIZE, ID = (Column(field, field.upper(), itemgetter(field)) for field in ("Name", "Size", "ID"))
 LISTING = Listing(columns=(NAME, SIZE), quiet="ID", extra=(ID,))
@@ -207,9 +208,9 @@ def test_a_service_says_why_its_update_stands_still() -> None:
     """`service ls` shows a pause, and Docker's client gets the reason for a wait."""
     service = Service()
     service.spec.mode.replicated.replicas = 2
-    service.update_status.state = UpdateState.UPDATE_STATE_PAUSED
+    set_update_state(service, UpdateState.UPDATE_STATE_PAUSED)
     assert replicas_text(service, TaskCounts()) == "0/2 (update paused)"
-    service.wait.message = "waits for db to start"
+    service.rollout.wait.message = "waits for db to start"
     assert service_document(service, {})["UpdateStatus"]["Message"] == "waits for db to start"
 
 

@@ -16,6 +16,7 @@ from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
 from orch_proto.types_pb2 import PortConfig, PublishMode, UpdateState
+from support.rollouts import set_update_state
 
 NOW_MS = 1_000_000_000
 ACTIVE, PAUSE, DRAIN = (
@@ -166,8 +167,8 @@ def test_update_skips_paused_nodes() -> None:
     """An update proceeds one node at a time and completes without touching paused nodes."""
     where = cluster(node("a"), node("b"), node("c", PAUSE))
     desired = service(revision=2)
-    desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    desired.update_status.started_at_unix_ms = NOW_MS - 1000
+    set_update_state(desired, UpdateState.UPDATE_STATE_UPDATING)
+    desired.rollout.update.started_at_unix_ms = NOW_MS - 1000
     initial_tasks = [task(name, name) for name in where]
     decisions, change = rolling_update.decide(ServiceContext(desired, initial_tasks, where, NOW_MS))
     assert change is None
@@ -219,7 +220,7 @@ def test_update_waits_for_disconnected_node() -> None:
     away.status.since_unix_ms = NOW_MS
     desired = service(revision=2)
     desired.spec.task.disconnect_grace_ms = 3_600_000
-    desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    set_update_state(desired, UpdateState.UPDATE_STATE_UPDATING)
     _, change = rolling_update.decide(
         ServiceContext(
             desired, [task("a2", "a", revision=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000
@@ -231,7 +232,7 @@ def test_update_waits_for_disconnected_node() -> None:
 def test_a_failed_update_names_the_node() -> None:
     """The update status names the node where the failure occurred."""
     desired = service(revision=2)
-    desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    set_update_state(desired, UpdateState.UPDATE_STATE_UPDATING)
     broken = task("a2", "a", revision=2, state=task_states.FAILED)
     broken.status.timestamp_unix_ms = NOW_MS
     _, change = rolling_update.decide(ServiceContext(desired, [broken], cluster(node("a")), NOW_MS))

@@ -17,6 +17,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
 from orch_proto.types_pb2 import CanaryStage, RestartCondition, RestartPolicy, UpdateState
+from support.rollouts import set_update_state
 
 NOW_MS = 1_000_000_000
 
@@ -265,10 +266,8 @@ def updating(replicas: int) -> Service:
     web = service(replicas, revision=2)
     web.revision, web.stable_revision, web.previous.spec_version = 2, 1, 1
     web.previous.spec.CopyFrom(web.spec)
-    web.update_status.state, web.update_status.started_at_unix_ms = (
-        UpdateState.UPDATE_STATE_UPDATING,
-        NOW_MS - 3_600_000,
-    )
+    set_update_state(web, UpdateState.UPDATE_STATE_UPDATING)
+    web.rollout.update.started_at_unix_ms = NOW_MS - 3_600_000
     return web
 
 
@@ -284,19 +283,19 @@ def test_a_task_whose_node_meets_a_new_constraint_is_kept() -> None:
 def test_a_canary_awaits_promotion_only_once_it_runs(state: int, *, is_offered: bool) -> None:
     """The change of status is written once."""
     web = updating(2)
-    web.update_status.canary = CanaryStage.CANARY_STAGE_STARTING
+    web.rollout.update.canary = CanaryStage.CANARY_STAGE_STARTING
     tasks = [task("canary", 1, state=state, revision=2), task("stable", 2)]
     _, change = rolling_update.decide(ServiceContext(web, tasks, nodes(), NOW_MS))
     assert (change is not None and change.canary == CanaryStage.CANARY_STAGE_WAITING) == is_offered
-    web.update_status.canary = CanaryStage.CANARY_STAGE_WAITING
+    web.rollout.update.canary = CanaryStage.CANARY_STAGE_WAITING
     assert rolling_update.decide(ServiceContext(web, tasks, nodes(), NOW_MS))[1] is None
 
 
 def test_the_progress_deadline_of_a_replica_that_lacked_a_node_counts_from_its_placement() -> None:
     """The wait for a node does not fail the update, but a task that hangs afterwards does."""
     web, hanging = updating(1), task("a", 1, state=task_states.STARTING, revision=2)
-    web.update_status.unplaced_before = 1
-    hanging.meta.created_at_unix_ms, hanging.meta.updated_at_unix_ms = web.update_status.started_at_unix_ms, NOW_MS
+    web.rollout.update.unplaced_before = 1
+    hanging.meta.created_at_unix_ms, hanging.meta.updated_at_unix_ms = web.rollout.update.started_at_unix_ms, NOW_MS
     due_ms = NOW_MS + defaults.UPDATE_PROGRESS_DEADLINE_MS
     assert rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms - 1))[1] is None
     _, change = rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms))

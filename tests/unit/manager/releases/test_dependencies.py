@@ -16,11 +16,13 @@ from orch_manager.releases.service_phases import only_needs_time
 from orch_manager.releases.stops import with_start_checked
 from orch_manager.state import task_states
 from orch_model.services.modes import slot_of
+from orch_model.services.rollouts import set_wait
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import Service, Stack, Task, Wait
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, RestartCondition, UpdateState
 from support.manager.states import state_of
+from support.rollouts import set_update_state
 
 STARTED = DependencyCondition.DEPENDENCY_CONDITION_STARTED
 HEALTHY = DependencyCondition.DEPENDENCY_CONDITION_HEALTHY
@@ -60,7 +62,7 @@ def waiting_reason(waiting: Service, find: ServiceLookup) -> str:
 def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, waits_for: str = "") -> str:
     db = service("db", replicas)
     if waits_for:
-        db.wait.message = waits_for
+        db.rollout.wait.message = waits_for
     return waiting_reason(service("web", 1, dependency), lambda name: found(db, tasks) if name == "db" else None)
 
 
@@ -126,9 +128,9 @@ def test_rolled_back_dependency_blocks() -> None:
     """A healthy old revision does not satisfy a service that was deployed together with the new one."""
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
-    db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
+    set_update_state(db, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED)
     for rolled_back_ms, reason in ((20, "waits for db, whose update was rolled back"), (5, "")):
-        db.update_status.started_at_unix_ms = rolled_back_ms
+        db.rollout.update.started_at_unix_ms = rolled_back_ms
         assert waiting_reason(web, lambda _name: found(db, [task(1, task_states.RUNNING)])) == reason
 
 
@@ -136,7 +138,8 @@ def test_paused_dependency_is_not_called_failed() -> None:
     """A user may have paused it."""
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
-    db.update_status.state, db.update_status.started_at_unix_ms = UpdateState.UPDATE_STATE_PAUSED, 10
+    set_update_state(db, UpdateState.UPDATE_STATE_PAUSED)
+    db.rollout.update.started_at_unix_ms = 10
     assert waiting_reason(web, lambda _name: found(db, [])) == "waits for db, whose update is paused"
 
 
@@ -149,7 +152,7 @@ def test_paused_node_does_not_block_dependents() -> None:
     tasks[0].node_id, tasks[1].node_id = "a", "b"
     waiting = service("web", 1, on(STARTED))
     assert waiting_reason(waiting, lambda _name: found(agent, tasks)) == "waits for db to start (1 of 2)"
-    agent.update_status.state = UpdateState.UPDATE_STATE_COMPLETED
+    set_update_state(agent, UpdateState.UPDATE_STATE_COMPLETED)
     assert waiting_reason(waiting, lambda _name: found(agent, tasks)) == ""
 
 
@@ -157,7 +160,7 @@ def test_waiting_service_only_replaces_tasks() -> None:
     """A waiting service gets no additional tasks, but its existing tasks are still replaced."""
     waiting = service("web", 2, on(HEALTHY))
     start_waiting(waiting, 1)
-    assert waiting.wait.message
+    assert waiting.rollout.wait.message
     assert not slots.decide(ServiceContext(waiting, [], {}, 0)).actions
     failed = task(1, task_states.FAILED, revision=1)
     created = [
@@ -166,7 +169,7 @@ def test_waiting_service_only_replaces_tasks() -> None:
         if isinstance(action, Create)
     ]
     assert [item.slot for item in created] == [1]
-    waiting.ClearField("wait")
+    set_wait(waiting, None)
     assert len(slots.decide(ServiceContext(waiting, [], {}, 0)).actions) == 2
 
 
@@ -177,7 +180,7 @@ def test_previous_revision_applies_while_waiting() -> None:
     changed.CopyFrom(current.spec)
     changed.task.container.image = "web:2"
     waiting = with_new_spec(current, changed, 1)
-    assert waiting.wait.message
+    assert waiting.rollout.wait.message
     assert serving_service(waiting).spec == current.spec
     initial_tasks = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
     created = [
@@ -187,7 +190,7 @@ def test_previous_revision_applies_while_waiting() -> None:
     ]
     assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]
     back = with_new_spec(waiting, current.spec, 2)
-    assert not back.wait.message, "the desired revision is running"
+    assert not back.rollout.wait.message, "the desired revision is running"
 
 
 def test_a_new_revision_waits_and_a_scale_does_not() -> None:
@@ -198,15 +201,15 @@ def test_a_new_revision_waits_and_a_scale_does_not() -> None:
         spec.CopyFrom(current.spec)
     scaled.mode.replicated.replicas = 3
     changed.task.container.image = "web:2"
-    assert with_new_spec(current, scaled, 0).wait.message == ""
-    assert with_new_spec(current, changed, 0).wait.message != ""
+    assert with_new_spec(current, scaled, 0).rollout.wait.message == ""
+    assert with_new_spec(current, changed, 0).rollout.wait.message != ""
 
 
 def test_update_of_one_shot_service_completes() -> None:
     """A slot whose new task has completed and is not restarted counts as updated."""
     job = service("migrate")
     job.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
-    job.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    set_update_state(job, UpdateState.UPDATE_STATE_UPDATING)
     done = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
     _, change = rolling_update.decide(ServiceContext(job, [done], {}, 60_000))
     assert change is not None
@@ -228,7 +231,7 @@ def test_dependencies_are_deployed_first() -> None:
 def starting(*dependencies: Dependency) -> Service:
     """Returns a stable service for which the user has just run `orch stack start`."""
     web = service("web", 1, *dependencies)
-    web.stable_revision, web.wait.reason = web.revision, objects.WAIT_REASON_START
+    web.stable_revision, web.rollout.wait.reason = web.revision, objects.WAIT_REASON_START
     return web
 
 
@@ -246,12 +249,12 @@ def test_a_start_waits_only_for_a_migration_that_is_making_progress(
 ) -> None:
     """A migration that has failed or has no task would keep the stable revision down for ever."""
     db, web = service("db"), starting(on(COMPLETED))
-    db.rollout_phase, db.spec.task.restart.condition = phase, RestartCondition.RESTART_CONDITION_NONE
+    db.rollout.phase, db.spec.task.restart.condition = phase, RestartCondition.RESTART_CONDITION_NONE
     tasks = [task(1, state)] if state else []
     for each in tasks:
         each.service_id = db.id
     checked = with_start_checked(state_of(db, web, *tasks), web, lambda _name: found(db, tasks))
-    assert checked.HasField("wait") == waits
+    assert checked.rollout.HasField("wait") == waits
 
 
 @pytest.mark.parametrize(
@@ -269,17 +272,17 @@ def test_a_pruned_service_starts_if_the_release_that_removes_it_is_stuck(
     web = starting()
     web.stack_id, web.is_pending_removal = "shop", True
     state = state_of(web, Stack(id="shop", current={"phase": phase}))
-    assert with_start_checked(state, web, lambda _name: None).HasField("wait") == waits
+    assert with_start_checked(state, web, lambda _name: None).rollout.HasField("wait") == waits
 
 
 @pytest.mark.parametrize(
     "change",
     [
         Service(stopped_since_unix_ms=1),
-        Service(rollout_phase=objects.ROLLOUT_PHASE_PAUSED),
-        Service(wait={"message": "waits"}),
+        Service(rollout={"phase": objects.ROLLOUT_PHASE_PAUSED}),
+        Service(rollout={"wait": {"message": "waits"}}),
         Service(reconcile_error="a bug"),
-        Service(evaluation={"cause": objects.CAUSE_CRASH_LOOP}),
+        Service(rollout={"evaluation": {"cause": objects.CAUSE_CRASH_LOOP}}),
     ],
 )
 def test_a_service_that_is_blocked_or_failing_is_not_expected_to_start(change: Service) -> None:

@@ -65,7 +65,7 @@ def test_an_automatic_rollback_leaves_out_the_ports_that_others_have_taken() -> 
     other = Service(id="other", spec={"annotations": {"name": "other"}, "endpoint": {"ports": ports[:2]}})
     restored = with_automatic_rollback(state_of(service, other), service, "it crashed", 1)
     assert [port.published_port for port in restored.spec.endpoint.ports] == [8003]
-    assert "8001/tcp, 8002/tcp" in restored.update_status.message
+    assert "8001/tcp, 8002/tcp" in restored.rollout.update.message
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_renamed_service_is_compared_with_the_stable_service_that_stops_for_it
     new, removed = Service(id="new", stack_id="shop", spec=spec), deepcopy(old)
     removed.pending_delete = True
     move_routes_and_ports(state_of(old), "shop", [removed, new], 1)
-    assert new.evaluation.old_service_id == compared_with
+    assert new.rollout.evaluation.old_service_id == compared_with
 
 
 def test_a_service_that_hands_over_its_last_route_gets_time_to_finish_its_requests() -> None:
@@ -105,7 +105,7 @@ def test_a_service_that_hands_over_its_last_route_gets_time_to_finish_its_reques
     route = {"host": "shop.test", "port": 80}
     old = Service(id="old", stack_id="shop", routes_and_ports=[{"route": route, "is_moving": True}])
     new = Service(
-        id="new", stack_id="shop", spec={"endpoint": {"routes": [route]}}, rollout_phase=ROLLOUT_PHASE_SUCCEEDED
+        id="new", stack_id="shop", spec={"endpoint": {"routes": [route]}}, rollout={"phase": ROLLOUT_PHASE_SUCCEEDED}
     )
     (changed,) = move_routes_and_ports(state_of(old, new), "shop", [], 1234)
     assert (changed.id, list(changed.routes_and_ports), changed.unrouted_at_unix_ms) == ("old", [], 1234)

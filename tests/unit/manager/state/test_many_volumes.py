@@ -112,7 +112,7 @@ def test_an_unfinished_release_keeps_to_the_constraints_of_a_service_that_has_no
     releasing, waiting = mounting_service("releasing", ["v0"]), mounting_service("waiting", ["v1"])
     releasing.previous.spec.CopyFrom(releasing.spec)
     releasing.spec.task.placement.constraints.append("node.id==none")
-    releasing.wait.reason = WAIT_REASON_DATA
+    releasing.rollout.wait.reason = WAIT_REASON_DATA
     waiting.spec.task.placement.constraints.append("node.id==c")
     state = running(releasing)
     state.put(waiting)

@@ -18,8 +18,8 @@ MONITOR_MS = 20_000
 def updating(**status: Any) -> Service:
     """Returns a service with two replicas, whose revision 2 is replacing the stable revision 1."""
     spec = {"mode": {"replicated": {"replicas": 2}}, "update": {"monitor_ms": MONITOR_MS}}
-    status = {"state": types.UPDATE_STATE_UPDATING, **status}
-    return Service(spec=spec, spec_version=2, revision=2, stable_revision=1, update_status=status)
+    update = {"kind": objects.RolloutUpdate.KIND_UPDATE, **status}
+    return Service(spec=spec, spec_version=2, revision=2, stable_revision=1, rollout={"update": update})
 
 
 def running(for_ms: int, spec_version: int = 2, **fields: Any) -> Task:

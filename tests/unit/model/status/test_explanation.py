@@ -11,6 +11,7 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_FAILURE, ClusterEvent
 from orch_proto.objects_pb2 import NODE_STATE_DOWN
+from support.rollouts import set_update_state
 from support.status.snapshots import MINUTE, NOW, healthy, in_stack, restarting
 
 
@@ -109,7 +110,8 @@ def test_an_update_shows_the_timers_that_are_still_running() -> None:
     """The delay and the monitoring period both begin when the newest task starts to run."""
     snapshot = healthy()
     service, task = snapshot.services["s"], snapshot.tasks["t1"]
-    service.update_status.state, service.update_status.started_at_unix_ms = types.UPDATE_STATE_UPDATING, NOW
+    set_update_state(service, types.UPDATE_STATE_UPDATING)
+    service.rollout.update.started_at_unix_ms = NOW
     service.spec.update.delay_ms, service.spec.update.monitor_ms = MINUTE, 2 * MINUTE
     task.meta.created_at_unix_ms = task.running_since_unix_ms = NOW
     assert [step.until_unix_ms for step in steps_of_web(snapshot)] == [0, NOW + MINUTE, NOW + 2 * MINUTE]

@@ -25,6 +25,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent
 from orch_proto.objects_pb2 import Service, Stack, Wait
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.version import VERSION
+from support.rollouts import set_update_state
 from support.status.snapshots import MINUTE, NOW, by_key, healthy, in_stack, only, restarting
 
 
@@ -115,7 +116,7 @@ def test_a_local_image_is_not_pulled() -> None:
 def test_a_failed_update_is_not_resumed() -> None:
     """That would spread the failure, even if there is nothing to roll back to."""
     snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
-    snapshot.services["s"].update_status.state = types.UPDATE_STATE_PAUSED
+    set_update_state(snapshot.services["s"], types.UPDATE_STATE_PAUSED)
     assert [each.command for each in find_problems(snapshot)] == ["orch logs --tail 20 web", "orch explain web"]
 
 
@@ -287,7 +288,9 @@ def _waiting_chain(length: int) -> Snapshot:
     snapshot = restarting(types.FAILURE_REASON_EXIT_CODE, types.TASK_STATE_FAILED)
     services = dict(snapshot.services)
     for number in range(length):
-        service = services[f"d{number}"] = Service(id=f"d{number}", wait=Wait(message="waits", since_unix_ms=NOW))
+        service = services[f"d{number}"] = Service(
+            id=f"d{number}", rollout={"wait": Wait(message="waits", since_unix_ms=NOW)}
+        )
         service.spec.annotations.name = service.id
         service.spec.depends_on.add(service=f"d{number - 1}" if number else "web")
     return replace(snapshot, services=services)
@@ -423,7 +426,8 @@ def test_a_failed_deploy_is_offered_a_rollback_only_to_a_release_that_worked() -
     stack.history.add(number=1, phase=objects.ROLLOUT_PHASE_SUCCEEDED, spec={"services": [service.spec]})
     problem = by_key(snapshot)["stack/shop/deploy"]
     assert (problem.caused_by, problem.command) == ("service/web/crash", "orch stack rollback shop")
-    stack.current.phase, service.update_status.state = objects.ROLLOUT_PHASE_PAUSED, types.UPDATE_STATE_PAUSED
+    stack.current.phase = objects.ROLLOUT_PHASE_PAUSED
+    set_update_state(service, types.UPDATE_STATE_PAUSED)
     assert "stack/shop/deploy" in by_key(snapshot)
     service.stable_revision = 1
     assert "stack/shop/deploy" not in by_key(snapshot)

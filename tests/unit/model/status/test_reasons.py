@@ -61,7 +61,7 @@ def test_a_sidecar_that_stops_with_its_target_says_so() -> None:
 def test_a_sidecar_without_its_target_is_a_problem_at_once() -> None:
     """Waiting does not bring the target back."""
     side = _service("side", "web")
-    side.wait.message, side.wait.since_unix_ms = "waits for its main service web, which was removed", 1
+    side.rollout.wait.message, side.rollout.wait.since_unix_ms = "waits for its main service web, which was removed", 1
     assert [each.summary for each in find_problems(_snapshot(side)) if each.name == "side"] == [
         "has lost its main service (0 of 1 replica running)"
     ]

@@ -137,7 +137,7 @@ def test_the_health_check_of_a_starved_service_is_the_same_story() -> None:
 def test_a_sidecar_is_not_blamed_for_the_rollback_of_its_pod() -> None:
     snapshot = healthy()
     sidecar = snapshot.services["s"]
-    sidecar.rolls_with_pod = True
+    sidecar.rollout.rolls_with_pod = True
     sidecar.spec.task.container.namespaces.network = "service:proxy"
     assert rolled_back(snapshot, sidecar, None).cause == "the new revision of its pod with proxy failed"
 
@@ -147,7 +147,7 @@ def test_a_recent_update_is_not_blamed_for_the_outage_of_a_database() -> None:
     snapshot = failing()
     web = snapshot.services["s"]
     web.previous.phase = ROLLOUT_PHASE_SUCCEEDED
-    web.update_status.started_at_unix_ms = NOW - MINUTE
+    web.rollout.update.started_at_unix_ms = NOW - MINUTE
     web.failing_routes[0].spec_versions.append(web.spec_version)
     (alone,) = request_problems(snapshot)
     assert "rollback" in alone.advice
@@ -187,7 +187,7 @@ def test_a_route_without_tasks_follows_from_a_warning_about_missing_tasks(topic:
 def test_errors_follow_from_the_update_that_they_have_failed() -> None:
     """The user gets one notification, which offers the rollback."""
     snapshot = failing()
-    snapshot.services["s"].evaluation.cause = CAUSE_FAILING_REQUESTS
+    snapshot.services["s"].rollout.evaluation.cause = CAUSE_FAILING_REQUESTS
     requests, update = find_problems(snapshot)
     assert (requests.caused_by, update.command) == (update.key, "orch service rollback shop_web")
 

@@ -13,13 +13,14 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service
+from support.rollouts import set_update_state
 from support.status.snapshots import MINUTE, NOW, by_key, healthy, in_stack, only, restarting
 
 
 def with_waiting_api(snapshot: Snapshot) -> Snapshot:
     """Adds the service `api`, which has just begun to wait for `web`."""
     api = Service(id="api", spec={"annotations": {"name": "api"}, "depends_on": [{"service": "web"}]})
-    api.wait.service, api.wait.since_unix_ms = "web", NOW
+    api.rollout.wait.service, api.rollout.wait.since_unix_ms = "web", NOW
     return in_stack(replace(snapshot, services={**snapshot.services, "api": api}))
 
 
@@ -36,7 +37,7 @@ def unplaced(**refusal: Any) -> Snapshot:
     ("change", "keys"),
     [
         (Service(pending_delete=True), []),
-        (Service(is_skipped=True), []),
+        (Service(rollout={"is_skipped": True}), []),
         (Service(stopped_since_unix_ms=NOW), ["stack/shop/stopped"]),
         (Service(stopped_since_unix_ms=NOW, pending_delete=True), []),
     ],
@@ -167,8 +168,9 @@ def test_a_task_without_its_data_is_offered_a_failover_only_with_a_standby(name:
 def test_an_automatic_rollback_is_reported_for_a_while_or_until_the_next_deploy() -> None:
     """A rollback that the user asked for needs no notice."""
     snapshot = in_stack(healthy())
-    status = snapshot.services["s"].update_status
-    status.state, status.started_at_unix_ms = types.UPDATE_STATE_ROLLBACK_COMPLETED, NOW
+    status = snapshot.services["s"].rollout.update
+    set_update_state(snapshot.services["s"], types.UPDATE_STATE_ROLLBACK_COMPLETED)
+    status.started_at_unix_ms = NOW
     assert not by_key(snapshot)
     status.is_automatic_rollback = True
     assert only(snapshot).key == "service/web/update"
@@ -181,9 +183,10 @@ def test_a_paused_update_is_offered_a_rollback_only_after_a_failure() -> None:
     """If the user has paused the update, the command resumes it."""
     snapshot = healthy()
     service = snapshot.services["s"]
-    service.update_status.state, service.previous.phase = types.UPDATE_STATE_PAUSED, objects.ROLLOUT_PHASE_SUCCEEDED
+    set_update_state(service, types.UPDATE_STATE_PAUSED)
+    service.previous.phase = objects.ROLLOUT_PHASE_SUCCEEDED
     assert only(snapshot).repair == Repair(RepairKind.ROLL_BACK_SERVICE, "web")
-    service.update_status.paused_by = "alice"
+    service.rollout.update.paused_by = "alice"
     assert (only(snapshot).repair, only(snapshot).command) == (None, "orch rollout resume web")
 
 
@@ -191,7 +194,7 @@ def test_every_service_in_a_chain_of_dependencies_is_reported() -> None:
     """A service that waits for a waiting service points to the crash at the start of the chain."""
     snapshot = with_waiting_api(restarting())
     proxy = Service(id="proxy", spec={"annotations": {"name": "proxy"}, "depends_on": [{"service": "api"}]})
-    proxy.wait.since_unix_ms = NOW
+    proxy.rollout.wait.since_unix_ms = NOW
     problems = by_key(replace(snapshot, services={**snapshot.services, "proxy": proxy}))
     for key in ("service/api/dependency", "service/proxy/dependency"):
         assert (problems[key].caused_by, problems[key].command) == ("service/web/crash", "orch explain web")
@@ -211,7 +214,7 @@ def test_a_long_wait_for_a_healthy_dependency_is_a_warning_except_during_a_canar
     ("change", "key"),
     [
         (Service(stopped_since_unix_ms=NOW), "stack/shop/stopped"),
-        (Service(wait={"reason": objects.WAIT_REASON_DATA}), "service/api/move"),
+        (Service(rollout={"wait": {"reason": objects.WAIT_REASON_DATA}}), "service/api/move"),
     ],
 )
 def test_a_dependency_is_not_blamed_for_a_wait_with_another_reason(change: Service, key: str) -> None:
@@ -236,11 +239,12 @@ def test_a_rollback_names_the_error_rate_that_caused_it() -> None:
     """A service that is in no pod is not told that its pod failed."""
     snapshot = healthy()
     service = snapshot.services["s"]
-    status = service.update_status
-    status.state, status.started_at_unix_ms = types.UPDATE_STATE_ROLLBACK_COMPLETED, NOW
+    status = service.rollout.update
+    set_update_state(snapshot.services["s"], types.UPDATE_STATE_ROLLBACK_COMPLETED)
+    status.started_at_unix_ms = NOW
     status.is_automatic_rollback = True
     assert "pod" not in only(snapshot).cause
-    service.evaluation.figures.errors, service.evaluation.figures.requests = 40, 50
+    service.rollout.evaluation.figures.errors, service.rollout.evaluation.figures.requests = 40, 50
     assert "40 of 50" in only(snapshot).cause
 
 
