@@ -1,12 +1,17 @@
-"""The life of a release. docs/decisions/0097-revisions.md has the model.
+"""The rules for changing a service or a stack: revisions, rollouts, rollbacks and the results of releases.
 
-- `changes` takes a new spec, and `revisions` decides which revision is stable and which is new.
-- `dependencies` makes a new revision wait, and `revision_choice` says which revision each slot gets meanwhile and
-  afterwards.
-- `first_batch` says when a new revision may spread.
-- `pauses`, `promotion` and `rollback` steer a rollout.
-- `pods` and `pod_revisions` give a pod one rollout.
-- `routes_and_ports` keeps and moves routes and ports, and `pending_removal` removes pruned services last.
-- `stack_releases` chooses what a stack returns to, `atomic` when, and `completed_work` what does not run again.
-- `service_phases`, `http_errors` and `stack_phases` store the rollout status.
+docs/decisions/0097-revisions.md explains the model. The modules, in the order in which a deploy meets them:
+
+- `changes` applies a new spec to a service, and `revisions` tracks which of its two revisions is the stable one.
+- `dependencies` makes a new revision wait for the services in `depends_on`.
+- `revision_choice` decides which revision a slot gets when it needs a task.
+- `first_batch` decides when the first new tasks have worked for long enough that the update can go on.
+- `service_phases` and `http_errors` evaluate a rollout by its tasks and its responses, and store the result.
+  `stack_phases` combines the results into the phase of the stack's release.
+- `routes_and_ports` keeps old routes and ports served during a rollout, and `pending_removal` removes the services
+  that a release has dropped once it has succeeded.
+- `pauses`, `promotion`, `rollback` and `stops` pause, promote, undo and stop a rollout.
+- `stack_releases` chooses the release that a stack rolls back to, `atomic` rolls back automatically, and
+  `completed_work` keeps a rollback from running jobs again.
+- `pods` and `pod_revisions` make the services of a pod share one rollout.
 """

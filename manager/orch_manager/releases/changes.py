@@ -1,4 +1,4 @@
-"""What a new spec or replica count does to a service: its revisions, its rollout and its wait."""
+"""Applies a new spec or replica count to a service, and starts the rollout that the change needs. No I/O."""
 
 from __future__ import annotations
 
@@ -26,7 +26,16 @@ from orch_proto.types_pb2 import CanaryStage, UpdateState
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
-    """Returns a copy of a service with another spec."""
+    """Returns a copy of a service that has a new spec, and whose rollout has been started, resumed or left alone.
+
+    Every change to a spec goes through this function, whether it comes from a deploy, Docker's API or a rollback.
+
+    Args:
+        service: The stored service.
+        spec: The new spec, which has already been admitted.
+        now_ms: The time of the change, in Unix milliseconds.
+        is_rollback: Whether `spec` is an earlier spec. A rollback has no canary stage and waits for no dependency.
+    """
     if is_standalone(service):  # a container has no revisions
         return _with_changed_container(service, spec)
 
@@ -64,7 +73,10 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
 
 
 def with_new_run(job: Service, now_ms: int, *, accepts_stable: bool = False) -> Service:
-    """Returns a copy of a job without a schedule that runs again from the start. `accepts_stable` is that of `Wait`."""
+    """Returns a copy of an unscheduled job that runs again from the start, once its dependencies are ready.
+
+    With `accepts_stable`, the stable revision of a dependency is enough, so the run does not wait for its rollout.
+    """
     edited = copy_of(job)
     start_evaluation(edited, now_ms)
     edited.spec_version += 1
@@ -83,7 +95,7 @@ def _with_changed_container(container: Service, spec: ServiceSpec) -> Service:
 
 
 def _with_changed_job(edited: Service, job: Service, now_ms: int) -> Service:
-    """Starts a run if the job has no schedule. Otherwise, its runs get a new revision once that has ended its wait."""
+    """Starts a run of a changed job. A scheduled job only checks its dependencies, and runs when it is next due."""
     if not is_scheduled(edited):
         edited = with_new_run(edited, now_ms)
         edited.job_status.CopyFrom(JobStatus(iteration=job.job_status.iteration))
@@ -99,6 +111,7 @@ def _with_changed_job(edited: Service, job: Service, now_ms: int) -> Service:
 
 
 def _set_spec_version(edited: Service, service: Service) -> None:
+    """Gives `edited` a new spec version if it needs new tasks. The updater replaces tasks of any other version."""
     previous = service.previous
     edited.highest_spec_version = max(service.spec_version, previous.spec_version, service.highest_spec_version)
     if not effects.needs_new_tasks(service.spec, edited.spec):
@@ -132,7 +145,7 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
 
 
 def _outdates_update_status(service: Service, new: ServiceSpec) -> bool:
-    """Returns whether a change that needs no rollout makes a service forget its last one."""
+    """Returns whether a change that replaces no task clears the record of the last update, as it does in Swarm."""
     old = service.spec
     if new == old or has_unfinished_update(service) or is_waiting(service):
         return False
@@ -149,7 +162,10 @@ def _route_targets(spec: ServiceSpec) -> set[tuple[int, int]]:
 
 
 def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec:
-    """Lets a return to the stable revision keep its tasks, although the canaries have been restarted."""
+    """Returns `spec` with the stable revision's restart counter, if `spec` returns to that revision from canaries.
+
+    Otherwise, an earlier restart of the canaries would make the return replace the stable tasks as well.
+    """
     if has_canary(service) and effects.is_same_task_spec(service.previous.spec, spec):
         spec = copy_spec(spec)
         spec.task.force_update = service.previous.spec.task.force_update
@@ -157,7 +173,10 @@ def _without_canary_restarts(spec: ServiceSpec, service: Service) -> ServiceSpec
 
 
 def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> CanaryStage.ValueType:
-    """Stops the update from `service` to `edited` at canaries if it tries another task spec than the stable one."""
+    """Returns the canary stage in which the update from `service` to `edited` begins.
+
+    Only an update to a different task spec than the stable one has canaries. A restart or new limits need none.
+    """
 
     def differs(other: ServiceSpec) -> bool:
         """Returns whether the new spec needs more than a restart or new limits."""
@@ -178,7 +197,10 @@ def _first_stage(edited: Service, service: Service, *, is_rollback: bool) -> Can
 
 
 def with_replicas(service: Service, replicas: int, now_ms: int) -> Service:
-    """Returns a copy of a replicated service or job with another number of replicas or completions."""
+    """Returns a copy of a replicated service with a new number of replicas, or of a job with that many completions.
+
+    The count applies to both revisions, so a rollback of the service keeps it.
+    """
     edited = copy_of(service)
     if is_job(service):
         edited.spec.mode.replicated_job.total_completions = replicas

@@ -38,7 +38,7 @@ _CONDITION_TEXT = {
 
 
 class Readiness:
-    """The slots of a dependency that have met each condition, that meet it now, and that have a failed task."""
+    """Tracks which slots of a dependency meet each `depends_on` condition, and which have a failed task."""
 
     def __init__(self, slots: Iterable[Slot] = ()) -> None:
         #: The slots to record again before the next check.
@@ -52,7 +52,7 @@ class Readiness:
         self.failed: set[Slot] = set()
 
     def record(self, service: Service, slot: Slot, tasks: Sequence[Task]) -> None:
-        """Replaces what is known about a slot."""
+        """Updates the sets for one slot, from all the tasks of that slot."""
         for group in (self.changed, self.failed, *self.ready.values(), *self.available.values(), *self.stable.values()):
             group.discard(slot)
         if has_fallback(service):
@@ -76,7 +76,7 @@ ServiceLookup = Callable[[str], tuple[Service, Readiness] | None]
 
 
 def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
-    """Returns the first thing that a waiting service still has to wait for, or None if all is ready."""
+    """Returns the first dependency that a waiting service still needs, as a `Wait`, or None if all are ready."""
     for dependency in service.spec.depends_on:
         found = find(dependency.service)
         if found is None or is_scheduled(found[0]):
@@ -105,20 +105,21 @@ def obstacle(service: Service, find: ServiceLookup) -> Wait | None:
 
 
 def _has_done_its_work(service: Service) -> bool:
+    """Returns whether a service is a job or one-shot task that has completed, or that a rollback has skipped."""
     runs_once = is_job(service) or service.has_completed
     return service.rollout.is_skipped or (runs_once and service.rollout.phase == ROLLOUT_PHASE_SUCCEEDED)
 
 
 def is_abandoned(service: Service) -> bool:
-    """Returns whether a wait is that of a new revision whose service is pending removal.
+    """Returns whether a service that is pending removal has a new revision that must never start.
 
-    It stays: the migration may be pruned too.
+    That revision keeps waiting, because the migration that it depends on may have been removed from the stack too.
     """
     return service.is_pending_removal and not is_stable(service) and not service.rollout.wait.accepts_stable
 
 
 def is_stranded(service: Service, rolled_back: Service) -> bool:
-    """Returns whether a new revision waits for an update that has been rolled back, and so never starts."""
+    """Returns whether `service` waits for the update of `rolled_back`, so that its new revision can never start."""
     name = rolled_back.spec.annotations.name
     needs_it = any(each.required and each.service == name for each in service.spec.depends_on)
     if not needs_it or is_scheduled(rolled_back):
@@ -127,7 +128,7 @@ def is_stranded(service: Service, rolled_back: Service) -> bool:
 
 
 def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness) -> bool:
-    """Returns whether a run may start. It needs one replica of a server, where a release needs all."""
+    """Returns whether a dependency is ready enough for a job's run. One replica of either revision is enough."""
     must_complete = dependency.condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
     is_server = not must_complete and not is_job(other)
     if is_server and other.HasField("stable_revision") and slots.available[dependency.condition]:
@@ -139,14 +140,17 @@ def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness
 
 
 def _is_unproven_addition(other: Service, job: Service) -> bool:
-    """Returns whether a job's task spec has run without this new service, which is usually a renamed dependency."""
+    """Returns whether `other` is a new dependency that has never worked, and the job has run without it before.
+
+    This usually means that a dependency was renamed. The job's runs must not stop while the new service fails.
+    """
     if other.HasField("stable_revision") or not effects.is_same_task_spec(job.previous.spec, job.spec):
         return False
     return all(each.service != other.spec.annotations.name for each in job.previous.spec.depends_on)
 
 
 def _wait_for_stalled_rollout(other: Service, service: Service) -> Wait | None:
-    """Returns a wait for a dependency whose rollout goes no further on its own."""
+    """Returns a `Wait` if the update of `other` is paused, was rolled back or awaits promotion, and otherwise None."""
     name = other.spec.annotations.name
     if service.rollout.wait.accepts_stable:
         return None
@@ -161,7 +165,7 @@ def _wait_for_stalled_rollout(other: Service, service: Service) -> Wait | None:
 
 
 def unmet_condition(dependency: Dependency, other: Service, slots: Readiness) -> Wait | None:
-    """Returns a wait for a dependency that does not meet its condition."""
+    """Returns a `Wait` if the service `other` does not meet the condition of `dependency`, and otherwise None."""
     condition = dependency.condition
     desired = desired_tasks(other)
     ready = len(slots.ready[condition])
@@ -182,7 +186,10 @@ def _updated_since_deploy(other: Service, service: Service) -> bool:
 
 
 def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
-    """Filters out a slot's tasks that finished before another revision ran. A restored revision must run again."""
+    """Returns a slot's tasks, except those that finished before another revision ran in the slot.
+
+    A revision that a rollback has restored must meet the condition again.
+    """
     current = list(tasks)
     other_ms = max((task.meta.created_at_unix_ms for task in current if not _is_current(task, service)), default=0)
     return [task for task in current if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= other_ms]
@@ -218,7 +225,10 @@ def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bo
 
 
 def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False) -> None:
-    """Makes the latest revision, or a job's run, wait until the orchestrator has checked its dependencies."""
+    """Makes a service's latest revision, or a job's run, wait until the orchestrator has checked its dependencies.
+
+    This modifies `service`. A service without dependencies does not wait.
+    """
     set_wait(service, None)
     if is_scheduled(service) and not has_fallback(service):
         if is_between_runs(service):
@@ -230,7 +240,7 @@ def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False
 
 
 def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
-    """Returns a copy of a service that waits for `found`, or whose wait is over."""
+    """Returns a copy of a service that waits for `found`. If `found` is None, the wait ends and the rollout starts."""
     edited = copy_of(service)
     if found is None:
         set_wait(edited, None)
@@ -250,6 +260,6 @@ def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
 
 
 def restarts_with(dependencies: Iterable[Dependency], replaced: Iterable[str]) -> bool:
-    """Returns whether a dependency with ``restart: true`` gets new tasks."""
+    """Returns whether a service must restart, because one of its dependencies with ``restart: true`` is `replaced`."""
     names = set(replaced)
     return any(dependency.restart and dependency.service in names for dependency in dependencies)

@@ -1,4 +1,4 @@
-"""Pauses and resumes a rollout."""
+"""Implements `orch rollout pause` and `orch rollout resume`. No I/O."""
 
 from __future__ import annotations
 
@@ -22,10 +22,15 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def with_update_paused(service: Service, author: str, what: str) -> Service:
-    """Returns a copy of a service whose update or rollback begins with no further slot.
+    """Returns a copy of a service whose update or rollback is paused, so that it replaces no further tasks.
+
+    Args:
+        service: The stored service.
+        author: The name of the user who pauses it.
+        what: The first part of an error message, which says what has failed.
 
     Raises:
-        FailedPrecondition: nothing is in progress.
+        FailedPrecondition: the service has no running or paused update.
     """
     _require_unfinished(service, what)
     edited = copy_of(service)
@@ -39,7 +44,11 @@ def with_update_paused(service: Service, author: str, what: str) -> Service:
 
 
 def with_update_running(service: Service, now_ms: int, what: str) -> Service:
-    """Returns a copy of a service whose update or rollback continues. Raises like `with_update_paused`."""
+    """Returns a copy of a service whose update or rollback is running. It is resumed if it was paused.
+
+    Raises:
+        FailedPrecondition: the service has no running or paused update. The message starts with `what`.
+    """
     _require_unfinished(service, what)
     return with_update_resumed(service, now_ms)[0] if has_paused_update(service) else copy_of(service)
 
@@ -50,9 +59,9 @@ def _require_unfinished(service: Service, what: str) -> None:
 
 
 def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldChange]:
-    """Returns a copy of a service whose paused update resumes, and the change to report.
+    """Returns a copy of a service whose paused update is resumed, and the change to show in a deploy's plan.
 
-    Earlier failures no longer count, as with `docker service update`.
+    Failures from before the pause no longer count, as with `docker service update`.
     """
     edited = copy_of(service)
     start_evaluation(edited, now_ms)

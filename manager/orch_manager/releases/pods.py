@@ -1,4 +1,8 @@
-"""A pod has one rollout, which is its main service's. `pod_revisions` makes its new revision."""
+"""Makes the services of a pod share one rollout.
+
+The main service runs the rollout, and each sidecar stores a copy of its update. `pod_revisions` gives all members a new
+revision together. See docs/decisions/0089-pods.md.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ from orch_proto.objects_pb2 import WAIT_REASON_SIDECAR_TARGET, Service, Task, Wa
 
 
 def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the services that share a rollout with this one. The first has it, and the others show a copy."""
+    """Returns the services that share a rollout with `service`, starting with the main service, which runs it.
+
+    A service that rolls out on its own is the only element.
+    """
     main, *sidecars = pod_services(reader, service)
     is_main_gone = main.pending_delete or sidecar_target(main.spec.task)
     if not sidecars or is_main_gone:
@@ -33,12 +40,12 @@ def rollout_members(reader: StoreReader, service: Service) -> list[Service]:
 
 
 def steered_service(reader: StoreReader, service: Service) -> Service:
-    """Returns the service on which a pause, a resumption or a promotion of this one acts."""
+    """Returns the service to pause, resume or promote when a user names `service`: its main service, or itself."""
     return rollout_members(reader, service)[0]
 
 
 def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
-    """Returns the revision of a sidecar that belongs with a task of its target, or None if it has none."""
+    """Returns the revision of a sidecar to run beside the task `target`, or None if that pod has no such sidecar."""
     revisions: tuple[AnyRevision, ...] = (sidecar, sidecar.previous)
     for revision in revisions:
         task = revision.spec.task
@@ -52,7 +59,7 @@ def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
 
 
 def with_rollout_of(sidecar: Service, main: Service, now_ms: int) -> Service:
-    """Returns a copy of a sidecar that shows the rollout of its pod."""
+    """Returns a copy of a sidecar that has the current update of its pod's main service."""
     edited = copy_of(sidecar)
     if not has_unfinished_update(sidecar) and not has_unfinished_update(main):
         return edited
@@ -66,7 +73,7 @@ def with_rollout_of(sidecar: Service, main: Service, now_ms: int) -> Service:
 
 
 def rollback_obstacle(members: Sequence[Service]) -> str:
-    """Returns why the services of a rollout cannot be rolled back without a user, or an empty string."""
+    """Returns why the members of a rollout cannot be rolled back automatically, or an empty string if they can."""
     for member in members:
         target = sidecar_target(member.previous.spec.task)
         if target and not keeps_sidecar_target(member) and has_fallback(member):
@@ -79,7 +86,7 @@ def rollback_obstacle(members: Sequence[Service]) -> str:
 
 
 def added_sidecars(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the sidecars that have come with the new revision of a pod, and so have nothing to return to."""
+    """Returns the sidecars that a pod's new revision has added. They have no earlier revision to roll back to."""
     main, *sidecars = rollout_members(reader, service)
     if not (has_fallback(main) and is_pod_release(main)):
         return []
@@ -94,7 +101,10 @@ def added_sidecars(reader: StoreReader, service: Service) -> list[Service]:
 
 
 def as_given_up(sidecar: Service) -> Service:
-    """Returns a copy of one of the `added_sidecars` after a rollback. It runs while the new revision's pods do."""
+    """Returns a copy of one of the `added_sidecars` that is pending removal, because its pod is rolling back.
+
+    It keeps running until the pods of the new revision have been replaced.
+    """
     edited = copy_of(sidecar)
     edited.is_pending_removal = bool(sidecar.stack_id)  # only a stack's release completes a pending removal
     return edited
@@ -108,7 +118,10 @@ def is_given_up(reader: StoreReader, service: Service) -> bool:
 
 
 def waiting_together(reader: StoreReader, service: Service) -> list[Service]:
-    """Returns the services whose wait ends with this one's. A new sidecar waits alone, and joins its pods later."""
+    """Returns the members of a pod that wait for their dependencies together with `service`, including itself.
+
+    A sidecar that is new to the pod waits on its own, and joins the running pods afterwards.
+    """
     main, *sidecars = rollout_members(reader, service)
     members = [main, *(sidecar for sidecar in sidecars if is_waiting(sidecar) and sidecar.HasField("previous"))]
     is_together = is_waiting(main) and any(member.id == service.id for member in members)
@@ -116,7 +129,7 @@ def waiting_together(reader: StoreReader, service: Service) -> list[Service]:
 
 
 def pod_obstacle(reader: StoreReader, members: Sequence[Service], find: ServiceLookup) -> Wait | None:
-    """Works like `obstacle`, for services that are `waiting_together`."""
+    """Returns the first dependency outside the pod that any of `members` still needs, or None if all are ready."""
     names = set(map(name_of, members))
 
     def find_outside(name: str) -> tuple[Service, Readiness] | None:

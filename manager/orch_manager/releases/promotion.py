@@ -1,4 +1,4 @@
-"""Lets an update continue past its canaries."""
+"""Promotes canaries, which lets an update replace the remaining tasks. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def with_canary_promoted(service: Service, now_ms: int) -> Service:
-    """Returns a copy of a service whose update continues past its canaries. Their failures so far no longer count."""
+    """Returns a copy of a service whose canaries are promoted. Their earlier failures no longer count."""
     edited = copy_of(service)
     start_evaluation(edited, now_ms)
     start_update(edited, "canary promoted", now_ms)
@@ -23,10 +23,11 @@ def with_canary_promoted(service: Service, now_ms: int) -> Service:
 
 
 def with_requested_promotion(service: Service, now_ms: int, what: str, *, force: bool) -> Service:
-    """Works like `with_canary_promoted`, for a user.
+    """Returns a copy of a service whose canaries a user has promoted with `orch rollout promote`.
 
     Raises:
-        FailedPrecondition: it has no canaries, or they are failing and `force` is not set.
+        FailedPrecondition: the service has no canaries, or they are failing and `force` is not set. The message starts
+            with `what`.
     """
     if not has_canary(service):
         raise FailedPrecondition(what, "it has no canary that awaits promotion")
@@ -42,7 +43,10 @@ def with_requested_promotion(service: Service, now_ms: int, what: str, *, force:
 
 
 def promotion_time_ms(service: Service, tasks: Iterable[Task]) -> int | None:
-    """Returns when all canaries will have run for `promote_after`, or None unless they are all well."""
+    """Returns when a service's canaries are promoted automatically, in Unix milliseconds.
+
+    That is when the youngest canary has run for `promote_after`. Returns None unless all canaries are serving.
+    """
     if not awaits_promotion(service) or service.rollout.phase != ROLLOUT_PHASE_CANARY:
         return None
     canaries = [task for task in tasks if is_canary(task, service)]

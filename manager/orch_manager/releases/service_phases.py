@@ -1,4 +1,8 @@
-"""Stores a service's rollout status. `orch_model.services.rollout_status` has the rules."""
+"""Evaluates a service's rollout on the leader, and stores its phase.
+
+`orch_model.services.rollout_status` judges the service's own tasks. This module adds what depends on the rest of the
+cluster: the other members of a pod, the other services of the stack, and the heartbeats of nodes.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,10 @@ _GOOD: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORIN
 
 
 def needs_evaluation(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service is being evaluated. A crash counts until its whole stack has been deployed."""
+    """Returns whether a service's tasks can still change its rollout's phase.
+
+    A service that has succeeded is evaluated until its stack's release has succeeded too.
+    """
     if is_standalone(service) or (is_stopped(service) and not service.rollout.is_skipped):
         return False
     has_worked = service.rollout.phase == objects.ROLLOUT_PHASE_SUCCEEDED and is_stable(service)
@@ -49,9 +56,17 @@ def record_rollout_status(
     proven_slots: int,
     silence_s: Callable[[str], int],
 ) -> int | None:
-    """Evaluates a service (see `RolloutInputs`) and stores the result.
+    """Evaluates a service's rollout and stores its phase. On success, the latest revision becomes the stable one.
 
-    Returns when to evaluate it again, in Unix milliseconds.
+    Args:
+        transaction: The transaction in which the service is changed.
+        service: The service to evaluate.
+        tasks: All of its tasks.
+        proven_slots: See `RolloutInputs.proven_slots`.
+        silence_s: Returns for a node ID how many seconds ago that node sent its last heartbeat.
+
+    Returns:
+        When to evaluate the service again, in Unix milliseconds, or None if only a change can alter the result.
     """
     inputs = _rollout_inputs(transaction, service, tasks, transaction.now_unix_ms, proven_slots)
     status = evaluate_rollout(inputs)
@@ -83,9 +98,9 @@ def record_rollout_status(
 
 
 def _pod_works(transaction: Transaction, service: Service) -> bool:
-    """Returns whether the other members let a new revision succeed.
+    """Returns whether the other members of a service's pod work, so that its new revision may succeed.
 
-    The main service is evaluated for all, and its sidecars follow.
+    The main service succeeds only when all sidecars work, and a sidecar only after the main service.
     """
     main, *sidecars = rollout_members(transaction, service)
     if main.id != service.id:
@@ -99,14 +114,14 @@ def _pod_works(transaction: Transaction, service: Service) -> bool:
 
 
 def _awaits_heartbeat(reader: StoreReader, inputs: RolloutInputs, heartbeats: Heartbeats) -> bool:
-    """Returns whether a good rollout status has to wait, because a task on a dead node seems to stay up."""
+    """Returns whether a success must wait for a heartbeat, because a task on a dead node would still appear to run."""
     if _is_recovery_unconfirmed(inputs, heartbeats):
         return True
     return _is_revision_unconfirmed(inputs, heartbeats) and _displaces_others(reader, inputs.service)
 
 
 def _is_revision_unconfirmed(inputs: RolloutInputs, heartbeats: Heartbeats) -> bool:
-    """Returns whether tasks of a new revision seem to have lasted, but none had when its node was last heard from."""
+    """Returns whether new tasks seem to have passed monitoring, but no heartbeat since then confirms that."""
     service = inputs.service
     if is_stable(service) or is_job(service) or not monitor_period_ms(service):
         return False
@@ -145,7 +160,10 @@ def _replaces_with_nothing(reader: StoreReader, service: Service) -> bool:
 
 
 def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
-    """Starts a new evaluation for a decided service that does not work now. A deploy also checks unchanged services."""
+    """Starts a new evaluation of a service that a deploy does not change, if the service is not working.
+
+    The deploy then reports on that service too. This modifies `service`.
+    """
     if service.rollout.phase not in (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_FAILED):
         return
     if is_stopped(service):  # its start begins an evaluation
@@ -163,7 +181,10 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
 
 
 def _is_untroubled(reader: StoreReader, service: Service, tasks: Sequence[Task]) -> bool:
-    """Recognises the usual case cheaply. Evaluating every slot would slow down each deploy of a large stack."""
+    """Returns whether a stable service has all its tasks running, and none of them has been restarted.
+
+    This shortcut covers the usual case. Evaluating every slot would slow down each deploy of a large stack.
+    """
     if service.rollout.phase != objects.ROLLOUT_PHASE_SUCCEEDED or not is_stable(service) or is_job(service):
         return False
     live = list(filter(task_states.should_run, tasks))
@@ -191,7 +212,7 @@ def _is_down(reader: StoreReader, node_id: str) -> bool:
 
 
 def _others_are_starting(reader: StoreReader, crashing: Service) -> bool:
-    """Returns whether another service of the stack, which the crashing one may need, is on its way."""
+    """Returns whether another service of the stack is still starting. The crashing service may depend on it."""
     if not crashing.stack_id:
         return False
     for other in reader.find(Service, stack_id=crashing.stack_id):

@@ -1,4 +1,4 @@
-"""Records in a stack's history how its current release has fared."""
+"""Combines the rollout phases of a stack's services into the phase of its current release."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orch_model.services.rollouts import release_phase
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import RolloutPhase, Service, Stack
 
-#: A release has the first of these that one of its services has.
+#: A release's phase is the first of these phases that any of its services is in.
 _WORST_FIRST: Final = (
     objects.ROLLOUT_PHASE_FAILED,
     objects.ROLLOUT_PHASE_PAUSED,
@@ -84,7 +84,10 @@ class StackPhaseRecorder:
 
 
 def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
-    """Returns whether a crash of any service fails a stack's current release. Not while a canary waits."""
+    """Returns whether a stack's current release is still open, so that a crash of any of its services fails it.
+
+    A release whose canaries await promotion is not evaluated, because that wait can take days.
+    """
     stack = reader.get(Stack, stack_id)
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
 

@@ -1,9 +1,10 @@
-"""What `orch stack stop` and `start` do to a service's release.
+"""Suspends a service's rollout for `orch stack stop`, and continues it for `orch stack start`.
 
-A stopped service accepts changes, but its wait, its rollout and its evaluation stand still. So nothing succeeds without
-having run. After the start, no revision gets a task while a dependency is on its way: the stable one would meet a
-migration that was deployed meanwhile. If the dependency fails, the stable revision serves as in any other release.
-Otherwise the new revision gets all slots at once, so only a rollback can bring the stable revision back.
+A stopped service accepts changes, but its rollout makes no progress, so no revision succeeds without having run.
+
+After the start, the service gets no task while one of its dependencies is still starting. This applies to the stable
+revision too, because a database migration may have been deployed in the meantime. If the dependency fails, the stable
+revision runs, as in any other failed release. Otherwise the new revision gets all slots at once.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from orch_proto.types_pb2 import (
 
 
 def as_stopped(service: Service, now_ms: int) -> Service:
-    """Returns a copy of a service that is stopped, and so has no tasks."""
+    """Returns a copy of a service that is marked as stopped, so that the orchestrator stops all its tasks."""
     edited = copy_of(service)
     edited.stopped_since_unix_ms = now_ms
     edited.idle_since_unix_ms = 0
@@ -58,7 +59,7 @@ def as_stopped(service: Service, now_ms: int) -> Service:
 
 
 def _is_spreading(service: Service) -> bool:
-    """Returns whether an unproven update is under way, and the stable revision could still return to a slot."""
+    """Returns whether an update that may still fail is running, and some slots can still run the stable revision."""
     if not shares_slots(service) or is_paused_or_at_canaries(service) or service.rollout.rolls_with_pod:
         return False
     if not is_rolling_forward(service) or service.rollout.phase == ROLLOUT_PHASE_MONITORING:
@@ -67,7 +68,7 @@ def _is_spreading(service: Service) -> bool:
 
 
 def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
-    """Returns a copy of a stopped service that runs again. The time of the stop counts towards no deadline."""
+    """Returns a copy of a stopped service that runs again. The time that it was stopped counts towards no deadline."""
     edited = copy_of(service)
     edited.stopped_since_unix_ms = 0
     if service.rollout.wait.reason == WAIT_REASON_STOPPED_SERVICE:  # its dependents must not copy an outdated reason
@@ -97,9 +98,10 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
 
 
 def _unmet_new_constraints(reader: StoreReader, service: Service) -> str:
-    """Returns why a new revision would take all slots only to wait for a node.
+    """Returns why no node meets a new revision's placement constraints, or an empty string if one does.
 
-    A global one takes none without a node.
+    After a start, such a revision would take all slots and run in none. Global services are exempt, because they only
+    have slots on nodes that meet the constraints.
     """
     constraints = constraints_of(service.spec.task)
     is_new = has_fallback(service) and constraints != constraints_of(service.previous.spec.task)
@@ -109,7 +111,7 @@ def _unmet_new_constraints(reader: StoreReader, service: Service) -> str:
 
 
 def with_start_checked(reader: StoreReader, service: Service, find: ServiceLookup) -> Service:
-    """Returns a copy of a service whose start names what it waits for, or waits no longer."""
+    """Checks what a service that was just started still has to wait for, and returns a copy with the new wait."""
     edited = copy_of(service)
     dependencies = (each for member in pod_services(reader, service) for each in member.spec.depends_on)
     for dependency in dependencies:
@@ -134,7 +136,7 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
 
 
 def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLookup) -> bool:
-    """Returns whether the release that removes a service only needs time, so that the service need not start."""
+    """Returns whether the release that removes `pruned` is likely to succeed, so that starting it would be useless."""
     stack = reader.get(Stack, pruned.stack_id)
     if stack is None or stack.current.phase not in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORING):
         return False
@@ -149,7 +151,10 @@ def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLo
 
 
 def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find: ServiceLookup) -> bool:
-    """Returns whether a dependency only needs time, or waits for a chain of services whose last one does."""
+    """Returns whether the dependency `other` will come up without help, so that `dependent` should wait for it.
+
+    If `other` is itself waiting, this follows the chain of dependencies to its end.
+    """
     seen = {dependent.id}  # the members of a pod can close a cycle
     while other.id not in seen:
         seen.add(other.id)
@@ -168,6 +173,7 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
 
 
 def _is_working(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service is still rolling out, or is running a one-shot task that may yet complete."""
     if is_undecided(service):
         return True
     # A long one-shot task passes for a server before it completes.
