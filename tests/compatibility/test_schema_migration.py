@@ -23,16 +23,21 @@ from orch_etcd.client import EtcdClient
 from orch_etcd.endpoints import read_tls_files
 from orch_etcd.keyspace import end_of, put
 from orch_manager import datastores
+from orch_manager.events.derivation import EventDeriver
 from orch_manager.restore import restore
 from orch_manager.state.autolock import parse_key
+from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import KINDS, copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.upgrade import schema_migration, versions
 from orch_model.compatibility import PREVIOUS_RELEASE
+from orch_model.services.canary import awaits_promotion
+from orch_model.services.rollouts import update_state
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Config, Service, Task
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, ROLLOUT_PHASE_SUCCEEDED, Cluster, Config, Service, Task
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_COMPLETED
 from orch_raft.storage import bootstrap_cluster
 from orch_rpc.backups import read_backup
 from orch_rpc.errors import InvalidArgument
@@ -98,6 +103,31 @@ def test_the_real_steps_keep_every_service_and_task() -> None:
     assert {service.id for service in state.all(Service)} == recorded["Service"].keys()
     nodes = {task_id: task.get("node_id", "") for task_id, task in recorded["Task"].items()}
     assert {task.id: task.node_id for task in state.all(Task)} == nodes
+
+
+def test_a_waiting_canary_and_a_finished_update_keep_their_state() -> None:
+    state = schema_migration.read_migrated(backup_of(PREVIOUS).data, PREVIOUS.expected["unix_ms"])
+    services = {service.spec.annotations.name: service for service in state.all(Service)}
+    assert awaits_promotion(services["office_wiki"])
+    assert services["office_wiki"].rollout.phase == ROLLOUT_PHASE_CANARY
+    assert update_state(services["shop_web"]) == UPDATE_STATE_COMPLETED
+    assert services["shop_web"].rollout.phase == ROLLOUT_PHASE_SUCCEEDED
+    assert not any(field.name.startswith("old_") for each in services.values() for field, _ in each.ListFields())
+
+
+def test_the_schema_migration_reports_no_events_about_services(tmp_path: Path) -> None:
+    """Otherwise, an upgrade would announce every old deploy and canary again."""
+
+    async def scenario() -> None:
+        async with running_store(PREVIOUS, PREVIOUS.unpack("node-1", tmp_path) / "state/manager") as store:
+            schema_migration.migrate_schema(transaction := Transaction(PendingState(store), 1))
+            kinds = (Cluster, Service)
+            pairs = [(kind, item) for kind in kinds for item in transaction.all(kind)]
+            changes = [Event(kind, item.id, Action.UPDATE, store.get(kind, item.id), item, 1) for kind, item in pairs]
+            events = EventDeriver(store.all(Cluster)).derive(1, [(transaction.changes, changes)])
+            assert not [event for event in events if event.kind == OBJECT_KIND_SERVICE]
+
+    asyncio.run(scenario())
 
 
 def test_the_steps_follow_the_new_version_in_one_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -105,6 +105,11 @@ def last_position(index: int) -> int:
     return ((index + 1) << _NUMBER_BITS) - 1
 
 
+def _raises_schema_version(change: Event) -> bool:
+    old, new = change.old, change.new
+    return isinstance(old, Cluster) and isinstance(new, Cluster) and new.schema_version > old.schema_version
+
+
 class EventDeriver:
     """Derives cluster events from consecutive entries of the replicated log.
 
@@ -139,6 +144,8 @@ class EventDeriver:
             # Apply deletions only afterwards, so that deleted objects still have a name in the transaction's events.
             self.advance([(transaction, [change for change in others if change.new is not None])])
             stacks_first = sorted(changes, key=lambda change: change.kind is not Stack) if others else changes
+            if any(map(_raises_schema_version, others)):  # a schema migration changes the form of objects, not facts
+                stacks_first = [change for change in others if change.kind is Cluster]
             for change in stacks_first:
                 try:
                     events += self._events_of(transaction, change)
