@@ -123,7 +123,7 @@ def test_the_schema_migration_reports_no_events_about_services(tmp_path: Path) -
             schema_migration.migrate_schema(transaction := Transaction(PendingState(store), 1))
             kinds = (Cluster, Service)
             pairs = [(kind, item) for kind in kinds for item in transaction.all(kind)]
-            changes = [Event(kind, item.id, Action.UPDATE, store.get(kind, item.id), item, 1) for kind, item in pairs]
+            changes = [Event(kind, item.id, Action.UPDATED, store.get(kind, item.id), item, 1) for kind, item in pairs]
             events = EventDeriver(store.all(Cluster)).derive(1, [(transaction.changes, changes)])
             assert not [event for event in events if event.kind == OBJECT_KIND_SERVICE]
 

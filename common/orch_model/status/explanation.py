@@ -1,7 +1,6 @@
 """Implements `orch explain`: explains what led to the state of one object, and what the object waits for.
 
 An explanation has three parts. The past comes from the events of the object and of related objects. The present comes
-from orch_model.services.rollouts import was_rolled_back, has_running_update
 from its tasks. The problems are those from `orch status` that concern the object.
 """
 
@@ -34,6 +33,7 @@ from orch_model.services.modes import (
 from orch_model.services.pods import replacement_reason, sidecar_target
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import is_waiting
+from orch_model.services.rollouts import has_running_update, was_rolled_back
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.problem import ClusterProblem, with_causes
 from orch_model.status.problems import NO_LEADER, find_problems

@@ -176,7 +176,7 @@ def test_update_skips_paused_nodes() -> None:
     new = [task("a2", "a", revision=2), task("b2", "b", revision=2), task("c", "c")]
     _, change = rolling_update.decide(ServiceContext(desired, new, where, NOW_MS + 60_000))
     assert change is not None
-    assert change.state == UpdateState.UPDATE_STATE_COMPLETED
+    assert change.step == rolling_update.UpdateStep.COMPLETE
 
 
 def test_node_count_includes_paused_nodes_with_tasks() -> None:
@@ -237,7 +237,7 @@ def test_a_failed_update_names_the_node() -> None:
     broken.status.timestamp_unix_ms = NOW_MS
     _, change = rolling_update.decide(ServiceContext(desired, [broken], cluster(node("a")), NOW_MS))
     assert change is not None
-    assert change.message == "update paused: 1 of 1 tasks failed, the first on node a-host"
+    assert change.message == "1 of 1 tasks failed, the first on node a-host"
 
 
 def test_scheduler_considers_only_the_tasks_node() -> None:

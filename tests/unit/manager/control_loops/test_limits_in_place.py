@@ -9,7 +9,6 @@ from orch_manager.releases.changes import with_new_spec
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import UpdateState
 
 NOW_MS = 1_000_000_000
 
@@ -89,7 +88,7 @@ def test_silent_node_fails_the_update() -> None:
     later = ServiceContext(service, tasks, {"node": Node(id="node")}, NOW_MS + 24 * 3600 * 1000)
     change = rolling_update.decide(later)[1]
     assert change is not None
-    assert change.state == UpdateState.UPDATE_STATE_PAUSED
+    assert change.step == rolling_update.UpdateStep.PAUSE
 
 
 def test_plan_shows_no_restart() -> None:

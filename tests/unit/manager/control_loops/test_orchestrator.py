@@ -300,4 +300,4 @@ def test_the_progress_deadline_of_a_replica_that_lacked_a_node_counts_from_its_p
     assert rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms - 1))[1] is None
     _, change = rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms))
     assert change is not None
-    assert change.state == UpdateState.UPDATE_STATE_PAUSED
+    assert change.step == rolling_update.UpdateStep.PAUSE

@@ -213,7 +213,7 @@ def test_update_of_one_shot_service_completes() -> None:
     done = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
     _, change = rolling_update.decide(ServiceContext(job, [done], {}, 60_000))
     assert change is not None
-    assert change.state == UpdateState.UPDATE_STATE_COMPLETED
+    assert change.step == rolling_update.UpdateStep.COMPLETE
 
 
 def test_dependencies_are_deployed_first() -> None:

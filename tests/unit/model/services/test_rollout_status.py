@@ -60,7 +60,7 @@ def test_a_release_is_evaluated_again_when_its_newest_task_has_lasted() -> None:
 
 def test_a_node_that_a_global_update_has_skipped_counts_only_for_itself() -> None:
     """The release neither waits for a paused node, nor succeeds before the tasks on the other nodes have lasted."""
-    service = updating(state=types.UPDATE_STATE_COMPLETED)
+    service = updating(completed_at_unix_ms=1)
     getattr(service.spec.mode, "global").SetInParent()
     service.global_nodes = 2
     skipped = running(MONITOR_MS, spec_version=1, node_id="paused")
