@@ -32,8 +32,9 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.revisions import has_fallback, is_waiting
-from orch_model.services.rollout_status import MAY_COMPLETE, is_periodic
+from orch_model.services.rollout_status import MAY_COMPLETE
 from orch_model.services.rollouts import has_paused_update, is_rolling_forward, update_state
+from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
@@ -255,7 +256,8 @@ def _is_broken(task: Task, ended: list[Task]) -> bool:
     """Returns whether a live task cannot be placed on a node, or replaces a crashed task and has yet to start."""
     if task.status.state == TASK_STATE_RUNNING or not task.restart_count:
         return is_unplaced(task)
-    return is_unplaced(task) or not is_periodic(task, [each for each in ended if slot_of(each) == slot_of(task)])
+    history = [each for each in ended if slot_of(each) == slot_of(task)]
+    return is_unplaced(task) or classify_task(task, history, SlotCriteria()).kind is not SlotClass.COMPLETED
 
 
 def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> bool:

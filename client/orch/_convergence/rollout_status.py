@@ -18,12 +18,12 @@ from orch_model.services.rollout_status import (
     RolloutInputs,
     RolloutStatus,
     evaluate_rollout,
-    last_exit,
     may_be_one_shot,
     monitor_period_ms,
     start_evaluation,
 )
 from orch_model.services.rollouts import UNDECIDED, RolloutEvent, transition, was_rolled_back
+from orch_model.services.slot_health import last_exit
 from orch_model.services.task_counts import is_stopping
 from orch_model.services.vacancies import is_current
 from orch_proto import defaults

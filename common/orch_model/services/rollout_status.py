@@ -9,8 +9,7 @@ restarted. See docs/decisions/0096-rollout-evaluation.md.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Final
@@ -18,7 +17,6 @@ from typing import Final
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import (
-    Slot,
     desired_tasks,
     is_global,
     is_job,
@@ -26,10 +24,8 @@ from orch_model.services.modes import (
     monitor_ms,
     progress_deadline_ms,
     routes_to_tasks,
-    slot_of,
 )
 from orch_model.services.releases import effective_config, fails_requests, has_new_revision
-from orch_model.services.restart import EXIT_STATES
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollouts import (
     TRANSITIONS,
@@ -41,7 +37,17 @@ from orch_model.services.rollouts import (
     transition,
     update_state,
 )
-from orch_model.services.vacancies import has_finished_its_work, is_current, is_unplaced, not_restarted
+from orch_model.services.slot_health import (
+    WORKING_CLASSES,
+    SlotClass,
+    SlotCriteria,
+    SlotHealth,
+    classify_slot,
+    is_live,
+    last_exit,
+    tasks_by_slot,
+)
+from orch_model.services.vacancies import is_current, is_unplaced
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -269,15 +275,19 @@ def _is_watched_longer(service: Service) -> bool:
     return monitor_ms(config) > defaults.UPDATE_MONITOR_MS or config.failure_action == types.FAILURE_ACTION_ROLLBACK
 
 
-def last_exit(tasks: Iterable[Task]) -> Task | None:
-    """Returns the task that most recently ended on its own (completed, failed or was rejected), or None."""
-    exited = (task for task in tasks if task.status.state in EXIT_STATES)
-    return max(exited, key=lambda task: (task.status.timestamp_unix_ms, task.restart_count), default=None)
-
-
 def _is_up(task: Task) -> bool:
     has_limits = not task.limits_version or task.status.limits.version == task.limits_version
     return task.status.state == types.TASK_STATE_RUNNING and has_limits
+
+
+def _slot_criteria(inputs: RolloutInputs) -> SlotCriteria:
+    """Returns the thresholds of a rollout, which asks whether the tasks of the latest revision have lasted."""
+    return SlotCriteria(
+        is_down=inputs.is_down,
+        is_relevant=lambda task: belongs_to(task, inputs.service),
+        is_steady=lambda task: has_lasted(task, inputs.service, inputs.now_ms),
+        is_crash_loop=lambda task: _is_crash_loop(task, inputs),
+    )
 
 
 def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
@@ -286,63 +296,48 @@ def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
     A slot is proven if the latest revision works in it. Slots that the rollout has not reached are in neither result.
     """
     service = inputs.service
-    by_slot: defaultdict[Slot, list[Task]] = defaultdict(list)
-    for task in inputs.tasks:
-        if task.desired_state != types.TASK_STATE_REMOVE:
-            by_slot[slot_of(task)].append(task)
+    criteria = _slot_criteria(inputs)
+    kept = (task for task in inputs.tasks if task.desired_state != types.TASK_STATE_REMOVE)
     proven = 0
     unproven = []
-    for tasks in by_slot.values():
-        live = [task for task in tasks if task.desired_state <= types.TASK_STATE_RUNNING]
-        findings = [_examine(task, tasks, inputs) for task in live if belongs_to(task, service)]
-        if findings:
-            # A slot has two live tasks while its replica moves to another node. Either task can prove the slot.
-            if findings[0] and all(findings):
-                unproven.append(findings[0])
-            else:
-                proven += 1
-        elif is_current(max(tasks, key=lambda task: task.meta.created_at_unix_ms), service):
-            done, exhausted = not_restarted(service, [], tasks)
-            proven += len(done)
-            unproven += [_Unproven(objects.CAUSE_NOT_RESTARTED, task.id) for task in exhausted]
-        elif live and is_global(service) and not has_running_update(service):
-            proven += 1  # the update has skipped a node that accepts no new tasks
+    for tasks in tasks_by_slot(kept).values():
+        slot = classify_slot(tasks, service, criteria)
+        is_reached = slot is not None and is_live(slot.task)
+        if not is_reached and not is_current(max(tasks, key=lambda task: task.meta.created_at_unix_ms), service):
+            if any(map(is_live, tasks)) and is_global(service) and not has_running_update(service):
+                proven += 1  # the update has skipped a node that accepts no new tasks
+        elif slot is not None and slot.kind in WORKING_CLASSES:
+            proven += 1
+        elif slot is not None:
+            unproven.append(_why_unproven(slot, inputs))
     return proven, unproven
 
 
-def _examine(task: Task, slot_tasks: Sequence[Task], inputs: RolloutInputs) -> _Unproven | None:
-    """Returns why a live task does not yet show that its revision works in its slot, or None if it does."""
+def _why_unproven(slot: SlotHealth, inputs: RolloutInputs) -> _Unproven:
+    """Returns why a slot does not yet show that its revision works, and when time alone may change that."""
     service = inputs.service
-    now_ms = inputs.now_ms
-    if inputs.is_down(task.node_id):
+    task = slot.task
+    if slot.kind is SlotClass.UNREACHABLE:
         return _Unproven(objects.CAUSE_NODE_DOWN, task.id)
-    if has_lasted(task, service, now_ms) or is_periodic(task, slot_tasks):
-        return None
+    if slot.kind is SlotClass.FAILED:
+        return _Unproven(objects.CAUSE_NOT_RESTARTED, task.id)
     lasts_at_ms = task.running_since_unix_ms + monitor_period_ms(service) if _is_up(task) else 0
+    crashed_id = slot.crashed.id if slot.crashed else ""
+    if slot.kind is SlotClass.CRASH_LOOPING:
+        return _Unproven(objects.CAUSE_CRASH_LOOP, crashed_id, lasts_at_ms)
     cause, task_id = objects.CAUSE_NONE, ""
-    if task.restart_count:
-        ended = last_exit(slot_tasks) or Task()
-        if _is_crash_loop(task, inputs):
-            return _Unproven(objects.CAUSE_CRASH_LOOP, ended.id, lasts_at_ms)
-        cause, task_id = objects.CAUSE_RESTARTING, ended.id
+    # For a task that has only just exited, the restart policy has yet to decide whether that was a crash.
+    if slot.kind is SlotClass.RESTARTING and task.restart_count:
+        cause, task_id = objects.CAUSE_RESTARTING, crashed_id
     elif is_unplaced(task):
         cause, task_id = objects.CAUSE_UNPLACED, task.id
     if lasts_at_ms:
         return _Unproven(cause, task_id, lasts_at_ms)
-    since_ms = max(task.meta.created_at_unix_ms or now_ms, service.rollout.evaluation.since_unix_ms)
+    since_ms = max(task.meta.created_at_unix_ms or inputs.now_ms, service.rollout.evaluation.since_unix_ms)
     due_at_ms = since_ms + progress_deadline_ms(effective_config(service))
-    if now_ms >= due_at_ms:
+    if inputs.now_ms >= due_at_ms:
         return _Unproven(objects.CAUSE_OVERDUE, task.id)
     return _Unproven(cause, task_id, due_at_ms=due_at_ms)
-
-
-def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
-    """Returns whether a task is the restart of a successful task after a long restart delay.
-
-    That is the usual way to emulate cron in Swarm, so it does not count as a crash.
-    """
-    ended = last_exit(slot_tasks) if task.restart_count else None
-    return ended is not None and ended.status.state == types.TASK_STATE_COMPLETE and has_finished_its_work(ended)
 
 
 def _is_crash_loop(replacement: Task, inputs: RolloutInputs) -> bool:

@@ -30,12 +30,21 @@ from orch_model.services.modes import (
 )
 from orch_model.services.pods import sidecar_target, target_chain
 from orch_model.services.releases import fails_requests
-from orch_model.services.restart import uptime_ms
+from orch_model.services.restart import EXIT_STATES, uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
-from orch_model.services.rollout_status import last_exit
 from orch_model.services.rollouts import has_paused_update, was_rolled_back
+from orch_model.services.slot_health import (
+    CRASHED_CLASSES,
+    SlotClass,
+    SlotCriteria,
+    SlotHealth,
+    classify_task,
+    is_live,
+    last_exit,
+    tasks_by_slot,
+)
 from orch_model.services.standalone_runs import should_run
-from orch_model.services.vacancies import has_finished_its_work, is_unplaced, not_restarted
+from orch_model.services.vacancies import is_unplaced, not_restarted
 from orch_model.status import service_wording
 from orch_model.status.job_problems import run_finding
 from orch_model.status.problem import ClusterProblem, ProblemKind, Repair, RepairKind, Severity, duration
@@ -44,14 +53,13 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, WAIT_REASON_STOPPED_ROLLOUT, Service, Task
-from orch_proto.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
+from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted, first_few
 
 #: The topic of the problem of a sidecar whose main service is gone. Problem keys are stored, so it has the old word.
 _LOST_MAIN_SERVICE: Final = "partner"
 _NAMED_SERVICES: Final = 5
 _FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
-_EXITS: Final = (TASK_STATE_COMPLETE, *_FAILURES)
 
 
 def service_problems(
@@ -157,14 +165,18 @@ class _Check:
         self._now_ms = snapshot.now_unix_ms
         self._desired = desired_tasks(service) or 0
         #: The tasks that should run.
-        self._live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
-        down = snapshot.down
-        #: The live tasks that are actually running on a node that is up, by their IDs.
-        self._running = {
-            task.id: task for task in self._live if task.status.state == TASK_STATE_RUNNING and task.node_id not in down
-        }
-        #: The IDs of the running tasks that may be about to crash again.
-        self._unsteady = {task.id for task in self._running.values() if task.restart_count and self._is_unsteady(task)}
+        self._live = list(filter(is_live, tasks))
+        criteria = SlotCriteria(is_down=snapshot.down.__contains__, is_steady=self._has_recovered)
+        # Each live task is classified by itself, because an old task that serves must not hide a new one that crashes.
+        self._health = [classify_task(task, self._history(task), criteria) for task in self._live]
+        #: The live tasks that are actually running on a node that is up.
+        self._running = [
+            each.task
+            for each in self._health
+            if each.task.status.state == TASK_STATE_RUNNING and each.kind is not SlotClass.UNREACHABLE
+        ]
+        #: The number of running tasks that are not likely to crash again.
+        self._healthy = sum(each.kind is SlotClass.HEALTHY for each in self._health)
 
     def problems(self) -> list[ClusterProblem]:
         """Returns the service's problems, one for each distinct cause. A problem with its update comes last."""
@@ -175,7 +187,7 @@ class _Check:
         by_topic: dict[str, Finding] = {}
         for finding in (
             self._given_up(),
-            *map(self._check_task, self._suspects()),
+            *map(self._check_slot, self._suspects()),
             self._memory_kills(),
             self._unhealthy(),
             service_wording.at_maximum(self.service),
@@ -191,8 +203,8 @@ class _Check:
     def is_steady(self) -> bool:
         """Returns whether the service is in a steady state, which cannot become a problem just by time passing."""
         is_complete = is_job(self.service) or len(self._live) >= self._expected_tasks()
-        may_wait = self._unsteady or is_waiting(self.service) or active_run(self.service)
-        return is_complete and len(self._running) == len(self._live) and not may_wait
+        may_wait = is_waiting(self.service) or active_run(self.service)
+        return is_complete and self._healthy == len(self._live) and not may_wait
 
     def _expected_tasks(self) -> int:
         """Returns how many live tasks the service should have.
@@ -207,12 +219,11 @@ class _Check:
         summary = finding.summary
         severity = Severity.WARNING
         if kind == "service" and not is_job(self.service):
-            running = len({slot_of(task) for task in self._running.values()})
+            running = len({slot_of(task) for task in self._running})
             # The stable revision of a global service may have more nodes than its new revision.
             wanted = max(self._desired, running) if is_global(self.service) else self._desired
             summary += f" ({running} of {counted(wanted, 'replica')} running)"
-            has_steady_task = any(task_id not in self._unsteady for task_id in self._running)
-            if self._desired and not has_steady_task:
+            if self._desired and not self._healthy:
                 severity = Severity.CRITICAL
         return ClusterProblem(
             key=f"{kind}/{self.name}/{finding.topic}",
@@ -238,38 +249,31 @@ class _Check:
     # ---- tasks that ended ------------------------------------------------------------------------
 
     @cached_property
-    def _exits_by_slot(self) -> Mapping[Slot, list[Task]]:
-        exits: dict[Slot, list[Task]] = {}
-        for task in sorted(self._tasks, key=lambda task: -task.meta.created_at_unix_ms):
-            if task.status.state in _EXITS:
-                exits.setdefault(slot_of(task), []).append(task)
-        return exits
+    def _by_slot(self) -> Mapping[Slot, list[Task]]:
+        return tasks_by_slot(self._tasks)
 
-    def _exits(self, live: Task) -> list[Task]:
-        """Returns the tasks that have exited consecutively in a live task's slot, newest first.
+    def _history(self, live: Task) -> Sequence[Task]:
+        """Returns the tasks of a live task's slot. They matter only after a restart, and grouping them takes time."""
+        return self._by_slot[slot_of(live)] if live.restart_count else ()
 
-        Only tasks that are still in the slot's history are included.
-        """
-        count = _exit_count(live)
-        return self._exits_by_slot.get(slot_of(live), [])[:count] if count else []
-
-    def _is_unsteady(self, task: Task) -> bool:
-        """Returns whether a restarted task has not yet run long enough to count as recovered from its crashes.
+    def _has_recovered(self, task: Task) -> bool:
+        """Returns whether a running task has run long enough to count as recovered from the crashes before it.
 
         In a crash loop, the task must run considerably longer than its predecessors did.
         """
         up_ms = self._now_ms - (task.status.container.started_at_unix_ms or task.running_since_unix_ms)
-        if up_ms >= defaults.RESTART_BACKOFF_RESET_MS:
-            return False
-        exits = self._exits(task)
-        if exits and (exits[0].status.state == TASK_STATE_REJECTED or _ended_as_intended(exits[0])):
-            return False  # its predecessor did not crash
+        if not task.restart_count or up_ms >= defaults.RESTART_BACKOFF_RESET_MS:
+            return True
+        newest_first = sorted(self._history(task), key=lambda each: -each.meta.created_at_unix_ms)
+        exits = [each for each in newest_first if each.status.state in EXIT_STATES][: task.restart_count]
+        if exits and exits[0].status.state == TASK_STATE_REJECTED:
+            return True  # its predecessor never started, and this task has
         if task.restart_count == 1:  # a single crash is not a loop
-            return up_ms < defaults.STATUS_SETTLE_MS
+            return up_ms >= defaults.STATUS_SETTLE_MS
         # How long an earlier task ran under other resource limits says nothing about this task.
         comparable = [] if task.limits_version else [each for each in exits if not each.limits_version]
         short_runs_ms = (each for each in map(uptime_ms, comparable) if each < defaults.RESTART_BACKOFF_RESET_MS)
-        return up_ms < defaults.STATUS_SETTLE_MS + 2 * max(short_runs_ms, default=0)
+        return up_ms >= defaults.STATUS_SETTLE_MS + 2 * max(short_runs_ms, default=0)
 
     def _not_restarted(self) -> tuple[list[Task], list[Task]]:
         ended = [task for task in self._tasks if task.desired_state == types.TASK_STATE_SHUTDOWN]
@@ -323,7 +327,7 @@ class _Check:
         Unlike the task of a service, an unhealthy standalone container keeps running.
         """
         if is_standalone(self.service):
-            for task in self._running.values():
+            for task in self._running:
                 if task.status.health.state == types.HEALTH_STATE_UNHEALTHY:
                     return self._failed_checks(task)
         return None
@@ -334,49 +338,45 @@ class _Check:
         cause = f"{name}: {counted(health.failing_streak, 'check')} in a row failed: {health.last_output.strip()}"
         return replace(service_wording.unhealthy(self.service, cause), task=task)
 
-    def _suspects(self) -> Iterator[Task]:
-        """Yields the live tasks that may have a problem, and that `_check_task` should therefore examine.
+    def _suspects(self) -> Iterator[SlotHealth]:
+        """Yields the slots that may have a problem, and that `_check_slot` should therefore examine.
 
-        Examining every task would be too slow during a large deploy.
+        Examining every slot would be too slow during a large deploy.
         """
-        if len(self._running) == len(self._live) and not self._unsteady:
-            return
         recent_ms = self._now_ms - defaults.STATUS_UNASSIGNED_MS
-        down = self._snapshot.down
         reasons: set[str] = set()
-        for task in self._live:
-            state = task.status.state
-            if task.id in self._running:
-                is_suspect = task.id in self._unsteady
-            elif state <= types.TASK_STATE_PENDING and not task.restart_count:
+        for slot in self._health:
+            if slot.kind is SlotClass.PENDING:
                 # Examine only one of all the tasks that are pending for the same reason.
-                is_suspect = task.status.message not in reasons
-                reasons.add(task.status.message)
+                is_suspect = slot.task.status.message not in reasons
+                reasons.add(slot.task.status.message)
+            elif slot.kind is SlotClass.STARTING:
+                is_suspect = slot.task.meta.created_at_unix_ms <= recent_ms
             else:
-                is_old = task.meta.created_at_unix_ms <= recent_ms
-                is_suspect = is_old or task.restart_count > 0 or state > TASK_STATE_RUNNING or task.node_id in down
+                is_suspect = slot.kind is not SlotClass.HEALTHY
             if is_suspect:
-                yield task
+                yield slot
 
-    def _check_task(self, task: Task) -> Finding | None:
+    def _check_slot(self, slot: SlotHealth) -> Finding | None:
+        task = slot.task
         if task.status.state <= types.TASK_STATE_PENDING:
             caused_by = self._awaited_node_problem(task)
             if caused_by or is_unplaced(task):
                 return service_wording.unplaced(self._snapshot, task, caused_by)
-        if task.node_id in self._snapshot.down:
+        if slot.kind is SlotClass.UNREACHABLE:
             caused_by = self._first_node_problem([task.node_id])
             return replace(service_wording.on_down_node(self._snapshot, task), caused_by=caused_by)
-        exits = self._exits(task)
-        if exits and not _ended_as_intended(exits[0]):
-            finding = service_wording.failure(self._snapshot, self.service, exits[0], _exit_count(task))
-            wait_ms = task.not_before_unix_ms - self._now_ms
-            if wait_ms > 0:
-                return replace(finding, cause=f"{finding.cause}; the next attempt is in {duration(wait_ms)}")
-            return finding
-        if task.restart_count and not exits:  # the tasks that ended are no longer kept
+        if slot.kind not in CRASHED_CLASSES:
+            return self._slow(task)
+        if slot.crashed is None:  # the tasks that ended are no longer kept
             cause = f"{self._snapshot.task_name(task)} has ended {counted(task.restart_count, 'time')} in a row"
             return service_wording.crash(self.service, cause, is_repeated=True)
-        return self._slow(task)
+        crashes = task.restart_count + 1 if slot.crashed is task else task.restart_count
+        finding = service_wording.failure(self._snapshot, self.service, slot.crashed, crashes)
+        wait_ms = task.not_before_unix_ms - self._now_ms
+        if wait_ms > 0:
+            return replace(finding, cause=f"{finding.cause}; the next attempt is in {duration(wait_ms)}")
+        return finding
 
     def _awaited_node_problem(self, task: Task) -> str:
         """Returns the problem key of an unready node that a pending task is waiting for, or an empty string."""
@@ -542,12 +542,3 @@ class _Check:
             finding = replace(finding, command=cause.command, repair=cause.repair)
             return self._problem(replace(finding, caused_by=cause.caused_by))
         return self._problem(replace(finding, command=f"orch explain {quote(cause.name)}", caused_by=cause.key))
-
-
-def _exit_count(live: Task) -> int:
-    """Returns how many tasks in a row have ended in a live task's slot, including the task itself if it has ended."""
-    return live.restart_count + 1 if live.status.state in _EXITS else live.restart_count
-
-
-def _ended_as_intended(task: Task) -> bool:
-    return task.status.state == TASK_STATE_COMPLETE and (task.HasField("job_iteration") or has_finished_its_work(task))

@@ -11,8 +11,8 @@ from orch_manager.store.tables import StoreReader
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_in_release, is_successful, request_failure
 from orch_model.services.revisions import is_waiting
-from orch_model.services.rollout_status import last_exit
 from orch_model.services.rollouts import has_paused_update, is_undecided, release_phase, was_rolled_back
+from orch_model.services.slot_health import last_exit
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import ReleaseFailure, Service, Stack, StackRelease, Task
 

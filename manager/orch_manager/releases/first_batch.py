@@ -1,10 +1,11 @@
-"""The first batch of a rollout, which lasts until one replica of the new revision has passed.
+"""Decides when the first batch of a rollout has passed, after which the rollout may replace the other replicas.
 
-A replica passes when its health check does. Without one, it must stay up for the monitor period. In a pod, each member
-must pass. Until then no further batch begins, and the stable revision keeps its slots, so an early crash does no harm.
+The first batch is a trial of the new revision. Until one new replica has passed, no further batch begins and the stable
+revision keeps its slots, so a revision that crashes early does no harm. A replica passes as soon as its health check
+does. Without a health check, it must stay up for the monitor period. In a pod, the sidecars must pass too.
 
-A task on a dead node seems to stay up until the node is marked down. So the period counts only once the node has been
-heard from after its end.
+A task on a dead node seems to stay up until the node is marked as down. The monitor period therefore counts only once
+the leader has heard from the task's node after the period has ended.
 """
 
 from __future__ import annotations
@@ -13,46 +14,46 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager.state.task_states import COMPLETE, RUNNING, has_failed, is_serving, newest
+from orch_manager.state.task_states import COMPLETE, RUNNING, is_serving, newest
 from orch_model.services.canary import written_sources
 from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import effective_config
-from orch_model.services.restart import was_lost
 from orch_model.services.revisions import belongs_to
 from orch_model.services.rollouts import has_unfinished_update
+from orch_model.services.slot_health import has_crashed
 from orch_proto.objects_pb2 import RolloutUpdate, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_NONE
 
-#: How often to look for an awaited heartbeat. It changes nothing in the store, so it wakes no loop.
+#: How often to check whether an awaited heartbeat has arrived. Heartbeats are not stored, so they wake no control loop.
 HEARTBEAT_CHECK_MS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeats:
-    """How up to date the leader's view of each node is."""
+    """Tells when the leader last heard from each node, and so how current its knowledge of the node's tasks is."""
 
     now_ms: int
-    #: Returns how long the node with an ID has not been heard from.
+    #: Returns how many seconds ago the leader last heard from the node with an ID.
     silence_s: Callable[[str], int]
 
     def last_heard_ms(self, node_id: str) -> int:
-        """Returns when a node was last heard from, to within a second."""
+        """Returns when the leader last heard from a node, in Unix milliseconds and to within a second."""
         return self.now_ms - self.silence_s(node_id) * 1000
 
     def was_heard_since(self, node_id: str, at_ms: int) -> bool:
-        """Returns whether a node would have reported a crash that happened before `at_ms`."""
+        """Returns whether the leader has heard from a node since `at_ms`, and so knows of any crash before then."""
         return self.last_heard_ms(node_id) >= at_ms
 
 
 class FirstBatch:
-    """The serving replicas of a service's latest revision.
+    """Tells whether a replica of a service's latest revision has passed its trial, or when one will have.
 
     Args:
-        service: The service that is being rolled out.
-        tasks: The tasks to choose from.
-        sidecar_tasks: The tasks of the other members of its pod.
-        heartbeats: When their nodes were last heard from.
+        service: the service that is being rolled out.
+        tasks: the service's tasks. Only the serving tasks of the latest revision count.
+        sidecar_tasks: the tasks of the service's sidecars, by slot.
+        heartbeats: when the leader last heard from each node.
     """
 
     def __init__(
@@ -68,17 +69,21 @@ class FirstBatch:
         self._pods = [[task, *_members(sidecar_tasks.get(slot_of(task), ()))] for task in new]
 
     def has_passed(self) -> bool:
-        """Returns whether a replica has passed."""
+        """Returns whether at least one replica of the latest revision has passed."""
         return bool(self._pods) and self.end_ms() <= self._heartbeats.now_ms
 
     def end_ms(self) -> int:
-        """Returns when the first replica will have passed, or 0 if none serves."""
+        """Returns when the first replica passes, in Unix milliseconds, or 0 if there is no replica to wait for."""
         return min(map(self._passed_at_ms, self._pods), default=0)
 
     def takeover_time_ms(self) -> int:
-        """Returns when the replicas displace the old tasks of a start-first rollout. 0 means at once."""
+        """Returns when a start-first rollout may stop the old tasks, in Unix milliseconds. 0 means at once.
+
+        The old tasks normally stay until the first batch has passed. Tasks that write to a volume are the exception,
+        because two writers must overlap as briefly as possible.
+        """
         if any(written_sources(ServiceSpec(task=task.spec)) for pod in self._pods for task in pod):
-            return 0  # two writers must overlap as briefly as possible
+            return 0
         return self.end_ms()
 
     def _passed_at_ms(self, pod: Sequence[Task]) -> int:
@@ -87,7 +92,7 @@ class FirstBatch:
 
 
 def _members(tasks: Sequence[Task]) -> Iterator[Task]:
-    """Yields the serving tasks of each sidecar. One that has none is represented by its newest task."""
+    """Yields the serving tasks of each sidecar in a slot, or the newest task of a sidecar that is not serving."""
     for service_id in {task.service_id for task in tasks}:
         own = [task for task in tasks if task.service_id == service_id]
         if any(map(is_serving, own)):
@@ -97,16 +102,21 @@ def _members(tasks: Sequence[Task]) -> Iterator[Task]:
 
 
 def has_crashed_unchecked(task: Task, service: Service) -> bool:
-    """Returns whether a task has crashed during the rollout, and had no health check to keep requests from it."""
+    """Returns whether a task without a health check has started and then crashed during the current rollout.
+
+    Such a task may have received requests before it crashed, which a health check would have prevented.
+    """
     status = task.status
     has_started = bool(task.running_since_unix_ms or status.container.started_at_unix_ms)
-    has_crashed = has_started and has_failed(task) and not was_lost(task)
     is_recent = status.timestamp_unix_ms >= service.rollout.update.started_at_unix_ms
-    return has_crashed and is_recent and status.health.state == HEALTH_STATE_NONE
+    return has_started and has_crashed(task) and is_recent and status.health.state == HEALTH_STATE_NONE
 
 
 def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> int:
-    """Returns when a task has shown that its revision does not crash early, or 0 if that is known already."""
+    """Returns the Unix time in milliseconds until which a new task must stay up to pass.
+
+    The result is 0 if the task need not be monitored: it is healthy, has completed, or belongs to a rollback.
+    """
     is_rollback = service.rollout.update.kind != RolloutUpdate.KIND_UPDATE or not has_unfinished_update(service)
     if is_rollback or task.status.state == COMPLETE:
         return 0

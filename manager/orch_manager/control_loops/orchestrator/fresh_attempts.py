@@ -9,8 +9,8 @@ from orch_manager.control_loops.orchestrator.decisions import Create, Decisions,
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, is_scheduled, slot_of
 from orch_model.services.revisions import belongs_to, is_waiting
-from orch_model.services.rollout_status import is_periodic
 from orch_model.services.rollouts import has_paused_update
+from orch_model.services.slot_health import is_periodic
 from orch_proto.objects_pb2 import Task
 
 

@@ -17,12 +17,11 @@ from orch_manager.control_loops.orchestrator.decisions import (
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.state import task_states
-from orch_model.services import restart
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.releases import has_new_revision
 from orch_model.services.revisions import belongs_to
-from orch_model.services.rollout_status import is_periodic
+from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_slot, has_crashed
 from orch_model.services.vacancies import is_unplaced
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, UpdateConfig
@@ -54,8 +53,7 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
     A crash counts if the task is a canary, never came up, or crashed within the update's `monitor` period or `delay`.
     """
     started_ms = service.rollout.update.started_at_unix_ms
-    has_crashed = task_states.has_failed(task) and not restart.was_lost(task)
-    if not has_crashed or task.status.timestamp_unix_ms < started_ms:
+    if not has_crashed(task) or task.status.timestamp_unix_ms < started_ms:
         return False
     if has_canary(service):
         return True
@@ -186,10 +184,13 @@ def _measure_slot(
     context = slots.context
     live = slots.live.get(slot, [])
     current = [task for task in live if not slots.is_outdated(task)]
-    running = [task for task in current if task.status.state == task.desired_state == task_states.RUNNING]
+    # An update moves on as soon as a task runs. It watches for crashes through the monitor period below.
+    criteria = SlotCriteria(is_relevant=current.__contains__)
+    health = classify_slot(slots.all[slot], context.service, criteria) if current else None
+    kind = health.kind if health else None
     attempts = _attempts(slots, slot)
-    has_run_once = bool(live) and all(task in current and is_periodic(task, attempts) for task in live)
-    is_starting = bool(current) and not running and not has_run_once
+    has_run_once = kind is SlotClass.COMPLETED and bool(attempts) and len(current) == len(live)
+    is_starting = bool(current) and kind is not SlotClass.HEALTHY and not has_run_once
 
     is_overdue = False
     if attempts and is_starting:
@@ -207,7 +208,8 @@ def _measure_slot(
             progress.in_flight.append(slot)
         elif live or slots.is_exhausted(slot):
             progress.settled.append(slot)
-    elif running:
+    elif kind is SlotClass.HEALTHY:
+        running = [task for task in current if task.status.state == task_states.RUNNING]
         _measure_running(context, running, config, progress, decisions)
     elif has_run_once:
         progress.settled.append(slot)  # The periodic task has run once, and its next run may be hours away.

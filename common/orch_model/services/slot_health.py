@@ -1,0 +1,148 @@
+"""Classifies the slots of a service: is a replica healthy, still starting, crashing, or gone for good? It does no I/O.
+
+Rolling updates, the evaluation of a rollout, the status of a waiting command and `orch status` all use this
+classification, so they agree on what has happened in a slot. They differ only in how patient they are, which each says
+in its `SlotCriteria`. See docs/decisions/0115-service-status.md.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from orch_model.services.modes import Slot, slot_of
+from orch_model.services.restart import EXIT_STATES, was_lost
+from orch_model.services.vacancies import has_finished_its_work, not_restarted
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
+    TASK_STATE_COMPLETE,
+    TASK_STATE_FAILED,
+    TASK_STATE_PENDING,
+    TASK_STATE_REJECTED,
+    TASK_STATE_RUNNING,
+)
+
+
+class SlotClass(enum.Enum):
+    """The condition of one slot, which is the place of one replica and is filled by successive tasks."""
+
+    #: The task has no node yet.
+    PENDING = "pending"
+    #: The task has a node, and is being prepared, is starting, or has not run for long enough yet.
+    STARTING = "starting"
+    #: The task is running, and has done so for long enough.
+    HEALTHY = "healthy"
+    #: A task has crashed, and its replacement is not healthy yet.
+    RESTARTING = "restarting"
+    #: Tasks keep crashing.
+    CRASH_LOOPING = "crash-looping"
+    #: The last task has failed, and the restart policy allows no replacement.
+    FAILED = "failed"
+    #: The last task has finished its work. If it is a periodic task, its next run is waiting.
+    COMPLETED = "completed"
+    #: The task's node is down, so its state is not known.
+    UNREACHABLE = "unreachable"
+
+
+#: The classes in which a slot does what it should.
+WORKING_CLASSES: Final = (SlotClass.HEALTHY, SlotClass.COMPLETED)
+#: The classes in which a slot is recovering from a crash, or trying to.
+CRASHED_CLASSES: Final = (SlotClass.RESTARTING, SlotClass.CRASH_LOOPING)
+
+
+class SlotHealth(NamedTuple):
+    """The class of a slot, with the tasks that show it."""
+
+    kind: SlotClass
+    #: The task that should be running, or the last task if the slot stays empty.
+    task: Task
+    #: In the `CRASHED_CLASSES`: the task that crashed last, unless the task history has dropped it.
+    crashed: Task | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SlotCriteria:
+    """The thresholds with which a caller classifies slots. By default, any running task is healthy."""
+
+    #: Returns whether the node with an ID is down.
+    is_down: Callable[[str], bool] = lambda _node_id: False
+    #: Returns whether a live task is one that the caller asks about, such as a task of the latest revision.
+    is_relevant: Callable[[Task], bool] = lambda _task: True
+    #: Returns whether a running task has run for long enough to count as healthy.
+    is_steady: Callable[[Task], bool] = lambda _task: True
+    #: Returns whether the crashes that preceded a restarted task count as a crash loop.
+    is_crash_loop: Callable[[Task], bool] = lambda task: task.restart_count > 1
+
+
+def classify_slot(tasks: Sequence[Task], service: Service, criteria: SlotCriteria) -> SlotHealth | None:
+    """Classifies one slot of a service, given all the slot's tasks, including finished ones.
+
+    A slot has two live tasks while its replica is replaced start-first or moves to another node. It works if either
+    task does.
+
+    Returns:
+        The slot's class, or None if the slot has no relevant task and may yet get one.
+    """
+    live = [task for task in tasks if is_live(task) and criteria.is_relevant(task)]
+    if live:
+        found = [classify_task(task, tasks, criteria) for task in live]
+        return next((each for each in found if each.kind in WORKING_CLASSES), found[0])
+    completed, failed = not_restarted(service, [], list(tasks))
+    if completed:
+        return SlotHealth(SlotClass.COMPLETED, completed[0])
+    return SlotHealth(SlotClass.FAILED, failed[0]) if failed else None
+
+
+def classify_task(task: Task, slot_tasks: Sequence[Task], criteria: SlotCriteria) -> SlotHealth:
+    """Classifies a slot by one of its live tasks. `slot_tasks` are all the slot's tasks, including finished ones."""
+    if criteria.is_down(task.node_id):
+        return SlotHealth(SlotClass.UNREACHABLE, task)
+    state = task.status.state
+    if state == TASK_STATE_RUNNING and criteria.is_steady(task):
+        return SlotHealth(SlotClass.HEALTHY, task)
+    has_exited = state in EXIT_STATES
+    if not has_exited and not task.restart_count:
+        return SlotHealth(SlotClass.PENDING if state <= TASK_STATE_PENDING else SlotClass.STARTING, task)
+    ended = task if has_exited else last_exit(slot_tasks)
+    if ended is not None and has_ended_as_intended(ended):
+        # A restart after a long delay is the usual way to emulate cron in Swarm, so it does not count as a crash.
+        return SlotHealth(SlotClass.HEALTHY if state == TASK_STATE_RUNNING else SlotClass.COMPLETED, task)
+    is_loop = task.restart_count > 0 and criteria.is_crash_loop(task)
+    return SlotHealth(SlotClass.CRASH_LOOPING if is_loop else SlotClass.RESTARTING, task, ended)
+
+
+def tasks_by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
+    """Groups the tasks of one service by their slot."""
+    by_slot: dict[Slot, list[Task]] = {}
+    for task in tasks:
+        by_slot.setdefault(slot_of(task), []).append(task)
+    return by_slot
+
+
+def is_live(task: Task) -> bool:
+    """Returns whether a task has not been told to stop. It may have yet to start, or may just have exited."""
+    return task.desired_state <= TASK_STATE_RUNNING
+
+
+def has_crashed(task: Task) -> bool:
+    """Returns whether a task has failed or was rejected. A task that its node has lost, as in a reboot, has not."""
+    return task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and not was_lost(task)
+
+
+def has_ended_as_intended(task: Task) -> bool:
+    """Returns whether a task has exited with code 0 and was meant to, as a job or a periodic task is."""
+    return task.status.state == TASK_STATE_COMPLETE and (task.HasField("job_iteration") or has_finished_its_work(task))
+
+
+def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
+    """Returns whether a task is the restart of a task that has finished its work, rather than of one that crashed."""
+    ended = last_exit(slot_tasks) if task.restart_count else None
+    return ended is not None and has_ended_as_intended(ended)
+
+
+def last_exit(tasks: Iterable[Task]) -> Task | None:
+    """Returns the task that most recently ended on its own (completed, failed or was rejected), or None."""
+    exited = (task for task in tasks if task.status.state in EXIT_STATES)
+    return max(exited, key=lambda task: (task.status.timestamp_unix_ms, task.restart_count), default=None)
