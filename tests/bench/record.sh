@@ -12,6 +12,7 @@ declare -A benchmarks=(
   [deploy]='deploy_replicas.py --rounds 10 --replicas 100 --peer'
   [nomad]='versus_nomad.py'
   [deploy-datastores]='deploy_replicas.py --datastores --rounds 4 --replicas 100'
+  [rolling-update]='rolling_update.py --rounds 3 --peer'
   [heal]='heal.py --rounds 9 --default-rounds 2 --peer'
   [failover]='failover.py --rounds 5 --peer'
   [failover-frozen]='failover.py --rounds 3 --pause --peer'
