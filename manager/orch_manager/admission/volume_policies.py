@@ -6,7 +6,7 @@ turns the volume labels with which Docker's clients set policies into Volume obj
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 
 from orch_manager.admission import validation
@@ -23,6 +23,7 @@ from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.services.modes import is_global, mention
+from orch_model.services.revisions import has_fallback, is_stable, without_new_revision
 from orch_model.volumes.drivers import is_local_driver
 from orch_model.volumes.policies import POLICIES, POLICY_LABELS, SLOT, record_name
 from orch_model.volumes.protection import has_policy, is_protected, protection_noun
@@ -42,7 +43,8 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
 
     Raises:
         FailedPrecondition: the cluster has no backup target, a volume's data would not be a single local copy, only
-            some volumes of a task or pod would have a standby, or automatic failover would not be safe.
+            some volumes of a task or pod would have a standby, or automatic failover would not be safe. A changed policy
+            must also suit the stable revisions of those services.
     """
     after = PendingState(reader)
     mounting_services: list[Service] = []
@@ -57,16 +59,54 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
                 changed[name_of(item)] = item
     for name, volumes in volumes_by_record(reader, changed.values()).items():
         _check_change(reader, changed[name], volumes, what)
-    others = after.all(Service) if changed else []
-    for service in chain(
-        mounting_services, (each for each in others if any(name in changed for name, _ in _mounts(each.spec)))
-    ):
-        if _is_lasting(service) and service.spec.task.container.mounts:
-            _check_mounting_service(after, service, what)
-            _check_group(after, service, what)
-        # Even a service without mounts may share the network namespace of a task that needs fencing.
-        if _is_lasting(service):
-            check_fence(after, service, what)
+    for service in filter(_is_lasting, chain(mounting_services, _services_that_mount(after, changed))):
+        _check_service(after, service, what)
+    if changed:
+        _check_stable_revisions(reader, after, changed, what)
+
+
+def _check_service(reader: StoreReader, service: Service, what: str) -> None:
+    if service.spec.task.container.mounts:
+        _check_mounting_service(reader, service, what)
+        _check_group(reader, service, what)
+    # Even a service without mounts may share the network namespace of a task that needs fencing.
+    check_fence(reader, service, what)
+
+
+def _check_stable_revisions(before: StoreReader, after: StoreReader, changed: Collection[str], what: str) -> None:
+    """Checks the new policies of the `changed` volumes against the services as they would be after a failed release.
+
+    A policy applies at once, and no rollback undoes it. If it ruled out the stable revision, a failed release would
+    leave nothing that can run (decision 97).
+    """
+    services = after.all(Service)
+    unproven_stacks = {each.stack_id for each in services if _is_lasting(each) and not is_stable(each)}
+    failed = PendingState(after)
+    for service in services:
+        stored = before.get(Service, service.id) or service
+        # A pruned service that stops first is gone, but the rollback of its stack would create it again.
+        may_return = not stored.pending_delete and service.stack_id in unproven_stacks
+        if service.pending_delete and not may_return:
+            continue
+        if has_fallback(service) or not _is_lasting(service):
+            restored = without_new_revision(service) if has_fallback(service) else copy_of(service)
+            restored.pending_delete = restored.is_pending_removal = False
+            failed.set(Service, service.id, restored)
+    for service in filter(_is_lasting, _services_that_mount(failed, changed)):
+        try:
+            _check_service(failed, service, what)
+        except FailedPrecondition as error:
+            why = (
+                f"the stable revision of {name_of(service)} must keep working if this release fails, "
+                f"and the volume's new settings would rule it out: {error.why}"
+            )
+            advice = "deploy the services first, and change the volume's x-orch keys once that release has succeeded"
+            raise FailedPrecondition(what, why, advice) from error
+
+
+def _services_that_mount(reader: StoreReader, volumes: Collection[str]) -> list[Service]:
+    services = reader.all(Service) if volumes else []
+    return [service for service in services if any(name in volumes for name, _ in _mounts(service.spec))]
 
 
 def _is_lasting(service: Service) -> bool:

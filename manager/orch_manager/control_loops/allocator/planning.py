@@ -29,6 +29,7 @@ from orch_model.network.host_routes import Subnet, nodes_by_route
 from orch_model.network.ingress import ingress_network, uses_ingress
 from orch_model.network.published_ports import is_interface_name
 from orch_model.services.modes import mention, most_tasks, routes_to_tasks
+from orch_model.services.revisions import has_fallback
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec
@@ -387,13 +388,23 @@ class TakenAddresses:
             name = service.spec.annotations.name
             vips = (vip.address for vip in service.endpoint.virtual_ips if vip.network_id == network_id)
             uses += [(address, "", f"the virtual address of service {name}") for address in vips]
-            attached = [network for network in service.spec.task.networks if network.target == network_id]
-            fixed = [address for network in attached for address in static_addresses(network)]
+            # The stable revision keeps its addresses until the new revision has succeeded, because it may have to
+            # return.
+            revisions = [(service.spec, mention(service.spec))]
+            if has_fallback(service):
+                revisions.append((service.previous.spec, f"the stable revision of {mention(service.spec)}"))
+            attached = [
+                (network, owner)
+                for spec, owner in revisions
+                for network in spec.task.networks
+                if network.target == network_id
+            ]
+            fixed = [(address, owner) for network, owner in attached for address in static_addresses(network)]
             gives_up_addresses = name in self._pruned and bool(fixed)
             if not attached or gives_up_addresses:
                 continue
             if not is_stopped_container(self._reader, service):
-                uses += [(address, service.id, f"the fixed address of {mention(service.spec)}") for address in fixed]
+                uses += [(address, service.id, f"the fixed address of {owner}") for address, owner in fixed]
             task_addresses = self._task_addresses(service.id, network_id)
             uses += [(address, service.id, f"in use by a task of {name}") for address in task_addresses]
         found: dict[str, list[tuple[str, str]]] = {}
