@@ -141,6 +141,8 @@ class _WaitReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitReason
     """The dependency is still starting after `orch stack start`. This wait blocks the stable revision too."""
     WAIT_REASON_DATA: _WaitReason.ValueType  # 5
     """The service's volume has to be moved, because it is on a node that the latest revision may not use."""
+    WAIT_REASON_MIGRATION: _WaitReason.ValueType  # 1860
+    """A migration of an earlier release is still running."""
 
 class WaitReason(_WaitReason, metaclass=_WaitReasonEnumTypeWrapper): ...
 
@@ -159,6 +161,8 @@ WAIT_REASON_START: WaitReason.ValueType  # 11
 """The dependency is still starting after `orch stack start`. This wait blocks the stable revision too."""
 WAIT_REASON_DATA: WaitReason.ValueType  # 5
 """The service's volume has to be moved, because it is on a node that the latest revision may not use."""
+WAIT_REASON_MIGRATION: WaitReason.ValueType  # 1860
+"""A migration of an earlier release is still running."""
 Global___WaitReason: _TypeAlias = WaitReason  # noqa: Y015
 
 class _MoveState:
@@ -1895,6 +1899,7 @@ class Wait(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     ACCEPTS_STABLE_FIELD_NUMBER: _builtins.int
+    MIGRATIONS_FIELD_NUMBER: _builtins.int
     reason: Global___WaitReason.ValueType
     service: _builtins.str
     """The name of the awaited service."""
@@ -1903,6 +1908,10 @@ class Wait(_message.Message):
     since_unix_ms: _builtins.int
     accepts_stable: _builtins.bool
     """Whether any serving revision of a dependency is enough. This is set for a job's run that is not part of a release."""
+    @_builtins.property
+    def migrations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For WAIT_REASON_MIGRATION, the names of all services whose running tasks are awaited. It may name the waiting service."""
+
     def __init__(
         self,
         *,
@@ -1911,10 +1920,11 @@ class Wait(_message.Message):
         message: _builtins.str = ...,
         since_unix_ms: _builtins.int = ...,
         accepts_stable: _builtins.bool = ...,
+        migrations: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_stable", b"accepts_stable", "message", b"message", "reason", b"reason", "service", b"service", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_stable", b"accepts_stable", "message", b"message", "migrations", b"migrations", "reason", b"reason", "service", b"service", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,6 +110,7 @@ def test_a_waiting_canary_and_a_finished_update_keep_their_state() -> None:
     services = {service.spec.annotations.name: service for service in state.all(Service)}
     assert awaits_promotion(services["office_wiki"])
     assert services["office_wiki"].rollout.phase == ROLLOUT_PHASE_CANARY
+    assert "`orch rollout promote office_wiki`" in services["office_wiki"].rollout.update.message
     assert update_state(services["shop_web"]) == UPDATE_STATE_COMPLETED
     assert services["shop_web"].rollout.phase == ROLLOUT_PHASE_SUCCEEDED
     assert not any(field.name.startswith("old_") for each in services.values() for field, _ in each.ListFields())

@@ -158,8 +158,9 @@ def evaluate_rollout(inputs: RolloutInputs) -> RolloutStatus:
     service = inputs.service
     desired = desired_tasks(service)
     has_waiting_revision = has_fallback(service) and is_waiting(service)
+    is_done = service.rollout.is_skipped and not service.rollout.wait.migrations
     # A scheduled job succeeds at once, because each of its runs has its own result.
-    if service.rollout.is_skipped or (is_scheduled(service) and not has_waiting_revision):
+    if is_done or (is_scheduled(service) and not has_waiting_revision):
         return status_after(service, RolloutEvent.SUCCEEDED)
     if has_paused_update(service):
         return RolloutStatus(

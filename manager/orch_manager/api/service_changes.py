@@ -19,6 +19,7 @@ from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.kept_access_rules import keep_access_rules, kept_access_rule_warnings
+from orch_manager.releases.migrations import wait_for_migrations
 from orch_manager.releases.pod_revisions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.pods import added_sidecars, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
@@ -77,13 +78,12 @@ def write_spec(
     Returns the updated service and any warnings. A rollback does not run a job or one-shot task again unless `run_jobs`
     is set.
     """
-    if rollback:
-        members = [Member(spec, service), *rollbacks_of_mates(transaction, service, what)]
-    else:
+    if not rollback:
         spec = copy_spec(normalized_to_stored(spec, service))
         # Use the stored pod revision, because another member of the pod may have changed during the request.
         spec.task.pod_revision = service.spec.task.pod_revision
-        members = [Member(spec, service)]
+    mates = rollbacks_of_mates(transaction, service, what) if rollback else []
+    members = [Member(spec, service), *mates]
     about_access: list[str] = []
     for new, current in members:
         if rollback:
@@ -111,6 +111,8 @@ def write_spec(
     is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         job_schedules.start_run(edited, now_ms, "the job was restarted")
+    if not is_restart:  # A restart is a request to replace the running tasks.
+        wait_for_migrations(transaction, edited, [], now_ms, is_rollback=rollback)
     about_access += declare_access_rules(transaction, written, [] if rollback else [name_of(edited)], what)
     found = about_access + data_warnings(transaction, written)
     for each in written:

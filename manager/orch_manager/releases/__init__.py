@@ -3,7 +3,8 @@
 docs/decisions/0097-revisions.md explains the model. The modules, in the order in which a deploy meets them:
 
 - `changes` applies a new spec to a service, and `revisions` tracks which of its two revisions is the stable one.
-- `dependencies` makes a new revision wait for the services in `depends_on`.
+- `dependencies` makes a new revision wait for the services in `depends_on`, and `migrations` makes it wait for a
+  migration that is still running.
 - `revision_choice` decides which revision a slot gets when it needs a task.
 - `first_batch` decides when the first new tasks have worked for long enough that the update can go on.
 - `service_phases` and `http_errors` evaluate a rollout by its tasks and its responses, and store the result.

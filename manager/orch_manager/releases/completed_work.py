@@ -1,7 +1,10 @@
-"""A rollback does not repeat work that is done: an earlier migration must not meet a later schema.
+"""Recognises jobs and one-shot services, so that a rollback can restore them without running them again.
 
-A job is known by its mode. A one-shot task looks like a server until it completes, so that fact is stored.
-A server may exit with 0 too, so the fact is withdrawn if the same application later stays up.
+An earlier migration would refuse or damage the newer schema that the abandoned release has left in the database.
+
+A job is recognised by its mode. A one-shot service looks like a server until its tasks exit with code 0, so
+`Service.has_completed` records when that has happened. A server can exit with code 0 too, so the flag is cleared if the
+same program later keeps running.
 """
 
 from __future__ import annotations
@@ -25,12 +28,12 @@ NOT_RUN = "not run again; --run-jobs would run it"
 
 
 def may_complete(service: Service) -> bool:
-    """Returns whether a service may be a one-shot task. A sidecar is not, since each new pod needs its work."""
+    """Returns whether a service may be a one-shot service. A sidecar is not, because it must run in every new pod."""
     return may_be_one_shot(service) and not service.spec.endpoint.routes and not sidecar_target(service.spec.task)
 
 
 def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:
-    """Returns whether every slot of a service that `may_complete` has done its work."""
+    """Returns whether a task has completed in every slot of a service that `may_complete`."""
     if is_waiting(service) or any(map(task_states.should_run, tasks)):
         return False
     done, _ = not_restarted(service, [], list(tasks))
@@ -38,13 +41,16 @@ def has_just_completed(service: Service, tasks: Sequence[Task]) -> bool:
 
 
 def counts_as_server_ms(service: Service, tasks: Sequence[Task]) -> int | None:
-    """Returns when an application that has once completed will have stayed up for too long. None unless it runs."""
+    """Returns when a service that once completed will have run long enough to count as a server, in Unix milliseconds.
+
+    Returns None if no task of its latest revision is running.
+    """
     running = (task for task in tasks if task_states.is_serving(task) and belongs_to(task, service))
     return min((task.running_since_unix_ms + defaults.DEPLOY_ONE_SHOT_WAIT_MS for task in running), default=None)
 
 
 def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
-    """Returns whether a spec is a job without a schedule, or an application that its service has run to completion."""
+    """Returns whether a spec is a job without a schedule, or a program that has completed in the service `current`."""
     if spec.mode.WhichOneof("mode") in JOB_MODES:
         return not spec.HasField("schedule")
     if current is None:
@@ -56,10 +62,10 @@ def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
 
 
 def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
-    """Returns the names of a release's one-shot tasks, as far as the stack's history knows them."""
+    """Returns the names of the one-shot services in the release `restored`, judging by the stack's history."""
     specs = {spec.annotations.name: spec for spec in restored.spec.services}
     names: set[str] = set()
-    for release in reversed(stack.history):  # a later release knows better
+    for release in reversed(stack.history):  # oldest first, so that later releases override earlier ones
         for spec in release.spec.services:
             name = spec.annotations.name
             if name not in specs or not _is_same_work(spec, specs[name]):
@@ -78,7 +84,7 @@ def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
 
 
 def skip_run(service: Service, now_ms: int) -> None:
-    """Lets the latest revision of an editable service count as completed. It gets no tasks."""
+    """Marks a service's latest revision as completed without running it. This modifies `service`."""
     service.rollout.is_skipped = service.has_completed = True
     service.stable_revision = service.revision
     set_wait(service, None)
@@ -86,7 +92,10 @@ def skip_run(service: Service, now_ms: int) -> None:
 
 
 def _is_same_work(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Leaves out references to networks and secrets, which a release of a stack has in another form."""
+    """Returns whether two specs run the same program: the same image, command, environment and restart condition.
+
+    Networks and secrets are not compared, because a stack's history refers to them by name and a service by ID.
+    """
     left, right = one.task.container, other.task.container
     is_same_image = (left.image_digest or left.image) == (right.image_digest or right.image)
     is_same_command = (left.entrypoint, left.args, left.env) == (right.entrypoint, right.args, right.env)

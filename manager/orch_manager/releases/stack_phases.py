@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.releases.atomic import is_open, only_awaits_promotion
+from orch_manager.releases.migrations import is_finishing_migration
 from orch_manager.releases.pending_removal import finish_pending_removals
 from orch_manager.releases.pods import is_given_up
 from orch_manager.state.reconcile_errors import attempt
@@ -67,6 +68,8 @@ class StackPhaseRecorder:
     def _record(self, transaction: Transaction, stack: Stack) -> None:
         services = transaction.find(Service, stack_id=stack.id)
         found = {release_phase(service) for service in services if is_in_release(service)}
+        if any(map(is_finishing_migration, services)):  # A pruned migration may need other pruned services.
+            found.add(objects.ROLLOUT_PHASE_IN_PROGRESS)
         phase = min(found, key=_WORST_FIRST.index, default=objects.ROLLOUT_PHASE_SUCCEEDED)
         if stack.current.atomic.HasField("failure") and is_open(stack):
             return  # its rollback is on the way

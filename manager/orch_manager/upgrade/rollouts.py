@@ -58,7 +58,8 @@ def _as_update(status: types.UpdateStatus) -> RolloutUpdate:
         started_at_unix_ms=status.started_at_unix_ms,
         # 0.2.0 kept the completion time of an earlier update when a rollback began.
         completed_at_unix_ms=max(1, status.completed_at_unix_ms) if status.state in _COMPLETED else 0,
-        message=status.message,
+        # The message of a waiting canary names a command that has been renamed.
+        message=status.message.replace("orch service promote", "orch rollout promote"),
         canary=status.canary,
         paused_by=status.paused_by,
         unplaced_before=status.unplaced_before,

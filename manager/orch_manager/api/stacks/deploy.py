@@ -31,9 +31,10 @@ from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.releases.changes import with_new_run, with_new_spec
-from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, runs_once, skip_run
+from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, may_complete, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
+from orch_manager.releases.migrations import is_running_migration, wait_for_migrations
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
@@ -171,10 +172,31 @@ class DeploymentPlanner:
             for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
                 if isinstance(item, Service):
                     note_restored_release(item, has_succeeded=is_successful(self._restored))
+        self._wait_for_migrations()
         if self._replaced:
             self._adopt_counts()
         written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
         self._same_spec_updates += [service for service in self._informed if service.id not in written]
+
+    def _wait_for_migrations(self) -> None:
+        """Makes the written services wait for the migrations that are still running, and says so in the plan."""
+        undeclared = [service for service in self._undeclared() if is_running_migration(self._reader, service)]
+        changes = {change.id: change for change in self._result.changes}
+        for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
+            if not isinstance(item, Service):
+                continue
+            awaited = [each for each in undeclared if self._is_pruned(each) or self._may_be_renamed(each, item)]
+            if wait := wait_for_migrations(self._reader, item, awaited, self._now_ms, is_rollback=bool(self._restored)):
+                change = changes[item.id]
+                change.remark = "; ".join(filter(None, (change.remark, f"it {wait.message}")))
+
+    def _may_be_renamed(self, migration: Service, written: Service) -> bool:
+        """Returns whether `written` may be the new name of a migration that stays because the deploy does not prune."""
+        stored = self._reader.get(Service, written.id)
+        if stored is not None:
+            return name_of(migration) in stored.rollout.wait.migrations
+        is_in_file = name_of(migration) in self._request.inactive_services
+        return not is_in_file and (is_job(written) or may_complete(written))
 
     def _admit_access_rules(self) -> None:
         declarers = [] if self._restored else [spec.annotations.name for spec in self._spec.services]

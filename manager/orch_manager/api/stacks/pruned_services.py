@@ -8,6 +8,7 @@ from orch_manager.admission.quotas import check_quotas
 from orch_manager.api.stacks.changes import route_changes
 from orch_manager.api.stacks.dry_run import DryRun
 from orch_manager.api.stacks.parts import Deployment
+from orch_manager.releases.migrations import is_running_migration, wait_for_migrations
 from orch_manager.releases.pending_removal import as_removed, is_worth_keeping, stop_first_reasons
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -24,10 +25,12 @@ def prune_services(
 
     Where possible, a service is only marked as pending removal, so that it keeps running until the release has
     succeeded. It is removed at once if it does nothing useful, conflicts with the new services, or uses resources that
-    they need. `result` must already contain the other services of the deploy.
+    they need. A running migration always stays, because the new services wait for it. `result` must already contain
+    the other services of the deploy.
     """
     written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
-    useful = [service for service in pruned if is_worth_keeping(reader, service)]
+    migrations = {service.id for service in pruned if is_running_migration(reader, service)}
+    useful = [service for service in pruned if service.id not in migrations and is_worth_keeping(reader, service)]
     if not any(is_undecided(service) for service in written):
         # This deploy starts no rollout, but it may repeat a deploy that has not succeeded.
         is_open = stack.current.phase != ROLLOUT_PHASE_SUCCEEDED
@@ -40,12 +43,17 @@ def prune_services(
         reasons |= dict.fromkeys(pending_removal, reason)
         pending_removal = {}
     for service in pruned:
-        edited = copy_of(service) if service.id in pending_removal else as_removed(service, now_ms)
-        edited.is_pending_removal = service.id in pending_removal
+        stays = service.id in pending_removal or service.id in migrations
+        edited = copy_of(service) if stays else as_removed(service, now_ms)
+        edited.is_pending_removal = stays
+        if service.id in migrations:
+            wait_for_migrations(reader, edited, [], now_ms, is_rollback=False)
         if edited != service:
             result.updates.append(edited)
         result.note(CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
-        if edited.is_pending_removal:
+        if service.id in migrations:
+            result.changes[-1].remark = f"its removal {edited.rollout.wait.message}"
+        elif edited.is_pending_removal:
             result.changes[-1].remark = "pending removal: it runs until the release has succeeded"
         elif service.id in reasons:
             result.changes[-1].remark = f"it stops first, because {reasons[service.id]}"

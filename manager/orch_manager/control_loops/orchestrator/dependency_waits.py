@@ -1,7 +1,7 @@
-"""Tracks the services that wait for their dependencies or for a volume move, and ends those waits.
+"""Tracks the services that wait for their dependencies, a migration or a volume move, and ends those waits.
 
-The rules are in `releases.dependencies` and `data_safety`. A dependency may have thousands of tasks, so its readiness
-is cached, and only the slots that change are read again.
+The rules are in `releases.dependencies`, `releases.migrations` and `data_safety`. A dependency may have thousands of
+tasks, so its readiness is cached, and only the slots that change are read again.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from orch_manager.control_loops.orchestrator import sidecars
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
 from orch_manager.releases import dependencies
+from orch_manager.releases.migrations import with_migrations_checked
 from orch_manager.releases.pods import pod_obstacle, rollout_members, waiting_together
 from orch_manager.releases.stops import with_start_checked
 from orch_manager.state.pods import pod_services
@@ -46,13 +47,13 @@ class DependencyWaits:
         if waits_for_data(service):
             self._awaiting_data[service.id] = None
         if is_waiting(service):
-            for dependency in service.spec.depends_on:
-                self._waiting.setdefault(dependency.service, {})[service.id] = None
+            for name in _awaited_names(service):
+                self._waiting.setdefault(name, {})[service.id] = None
 
     def remove(self, service: Service) -> None:
         """Removes a service from the index of waiting services."""
         self._awaiting_data.pop(service.id, None)
-        for name in {item.service for item in service.spec.depends_on} & self._waiting.keys():
+        for name in _awaited_names(service) & self._waiting.keys():
             self._waiting[name].pop(service.id, None)
             if not self._waiting[name]:
                 del self._waiting[name]
@@ -99,9 +100,16 @@ class DependencyWaits:
 
     def check(self, transaction: Transaction, service: Service) -> None:
         """Checks what a waiting service and the rest of its pod still wait for, and updates or ends their wait."""
+        if service.rollout.wait.migrations:
+            edited = with_migrations_checked(transaction, service, transaction.now_unix_ms)
+            if edited != service:
+                transaction.stage(edited)
+            if edited.rollout.wait.migrations or not is_waiting(edited):
+                return
+            service = edited
         members = waiting_together(transaction, service)
         find = partial(self._dependency, transaction)
-        if is_stopped(members[0]):
+        if is_stopped(members[0]) or any(member.rollout.wait.migrations for member in members):
             return
         if members[0].rollout.wait.reason == WAIT_REASON_START:
             edited = with_start_checked(transaction, members[0], find)
@@ -135,6 +143,10 @@ class DependencyWaits:
                 tasks = []  # Tasks on a node that does not count must not make up for missing tasks on nodes that do.
             readiness.record(service, slot, tasks)
         return service, readiness
+
+
+def _awaited_names(service: Service) -> set[str]:
+    return {dependency.service for dependency in service.spec.depends_on}.union(service.rollout.wait.migrations)
 
 
 def _data_obstacle(transaction: Transaction, service: Service) -> Wait | None:

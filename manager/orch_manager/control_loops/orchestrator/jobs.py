@@ -5,7 +5,9 @@ The rules are Swarm's (SwarmKit: manager/orchestrator/jobs):
 - A replicated job needs one completed task per slot, with at most ``max_concurrent`` active at a time.
 - A global job needs one completed task on every eligible node, including nodes that become eligible later.
 - A task that fails or loses its node is retried as the restart policy allows.
-- A job has no rolling update. An update stops the current run and starts a new one.
+- A job has no rolling update. An update starts a new run, and the tasks of the earlier run are stopped.
+
+Unlike in Swarm, a deploy or a rollback first lets the running tasks finish (`releases.migrations`).
 
 A job with a schedule has tasks only during the runs that `job_schedules.py` starts.
 """
@@ -20,6 +22,7 @@ from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
+from orch_manager.releases.migrations import is_running
 from orch_manager.state import task_states
 from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
@@ -71,6 +74,19 @@ def decide(context: ServiceContext) -> Decisions:
     return _decide(context)
 
 
+def let_finish(context: ServiceContext) -> Decisions:
+    """Returns the actions for a job or one-shot service that waits for the running tasks of its earlier run.
+
+    Those tasks stay unless they must leave their node. All other tasks are shut down, and none is created.
+    """
+    decisions = Decisions()
+    for task in filter(task_states.should_run, context.tasks):
+        reason = _eviction_reason(task, context, decisions) if is_running(task) else "its run has been superseded"
+        if reason:
+            decisions.stop(task, reason)
+    return decisions
+
+
 def _decide(context: ServiceContext) -> Decisions:
     service = context.service
     decisions = Decisions()
@@ -107,6 +123,11 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
         return "ended"
     if run[slot_of(task)].task.id != task.id:
         return "another task has taken its slot"
+    return _eviction_reason(task, context, decisions)
+
+
+def _eviction_reason(task: Task, context: ServiceContext, decisions: Decisions) -> str:
+    """Returns why a task must leave its node now, or "". The end of a grace period becomes a timer in `decisions`."""
     reason, recheck_ms = eviction_of(task, context)
     if recheck_ms:
         decisions.wake_at(recheck_ms)
@@ -114,6 +135,7 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
 
 
 def _outdated_reason(task: Task, service: Service) -> str:
+    """Returns why a task does not belong to the job's current run, or "" if it does."""
     if task.spec_version != service.spec_version:
         return "a new run of the job has started"
     if is_between_runs(service):
@@ -127,6 +149,7 @@ def _outdated_reason(task: Task, service: Service) -> str:
 
 
 def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:
+    """Returns the action that creates a slot's first task, or the retry of its `previous` attempt."""
     # `start_ready_tasks` starts a READY task once the delay has passed and the slot's old tasks have stopped.
     is_free = all(map(task_states.is_stopped, by_slot.all.get(slot, ())))
     desired = task_states.RUNNING if is_free else task_states.READY

@@ -26,6 +26,7 @@ from orch_manager.control_loops.orchestrator.decisions import Decisions, Service
 from orch_manager.control_loops.orchestrator.reconciliation import Reconciliation
 from orch_manager.control_loops.orchestrator.rolling_update import UpdateChange, UpdateStep
 from orch_manager.releases.completed_work import counts_as_server_ms, has_just_completed, may_complete
+from orch_manager.releases.migrations import is_finishing_migration
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.releases.service_phases import needs_evaluation, record_rollout_status
 from orch_manager.state import task_states
@@ -53,7 +54,9 @@ def reconcile(reconciliation: Reconciliation) -> None:
     service = reconciliation.service
     if service.rollout.wait.reason == WAIT_REASON_START and not is_stopped(service):
         reconciliation.wake_at(reconciliation.transaction.now_unix_ms + _START_CHECK_MS)
-    if service.rollout.is_skipped:
+    if is_finishing_migration(service) and not is_stopped(service):
+        reconciliation.apply(jobs.let_finish(reconciliation.context()))
+    elif service.rollout.is_skipped:
         _reconcile_skipped(reconciliation)
     # For a stopped scheduled job, `job_schedules` ends the current run.
     elif is_stopped(service) and not is_scheduled(service):

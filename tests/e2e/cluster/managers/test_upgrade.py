@@ -250,7 +250,10 @@ def finish_releases(playground: Playground) -> None:
     serving = task_processes(playground.running("waiting_web"))
 
     playground.orch("rollout", "resume", "--detach", "paused_web")
-    playground.orch("rollout", "promote", "canary_web")
+    # The old release has stored this message with its own name for the command.
+    advice = services["canary_web"].rollout.update.message.split("`")[1]
+    assert advice == "orch rollout promote canary_web"
+    playground.orch(*advice.split()[1:])
     assert versions(playground, "canary") == [2, 2]
     playground.orch("service", "rollback", "canary_web")
     assert versions(playground, "canary") == [1, 1]

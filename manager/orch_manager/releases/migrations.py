@@ -1,0 +1,146 @@
+"""Makes a deploy or a rollback wait for a running migration, which could leave a database half changed if it stopped.
+
+A *migration* is a job without a schedule, or a one-shot service that another service awaits with
+``service_completed_successfully``. A change that would stop one is stored at once, but its rollout waits until the
+running tasks have exited, whether they succeed or fail. They are not retried.
+
+`Wait.migrations` names the awaited services. A service waits for its own earlier run, and for the migrations that are
+no longer in the stack file, because a new service may be one of those under another name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from orch_manager.releases.completed_work import may_complete
+from orch_manager.releases.dependencies import UNCHECKED, with_obstacle
+from orch_manager.releases.pending_removal import as_removed
+from orch_manager.state import task_states
+from orch_manager.state.queries import name_of
+from orch_manager.store.tables import StoreReader
+from orch_model.services.modes import is_job, is_scheduled
+from orch_model.services.revisions import is_stable, is_waiting
+from orch_model.services.rollouts import RolloutEvent, set_wait, transition
+from orch_model.templates.placeholders import slot_name
+from orch_proto.objects_pb2 import WAIT_REASON_MIGRATION, Node, Service, Task, Wait
+from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+
+#: How many tasks the message of a wait names. It names the next ones when those have exited.
+_NAMED_TASKS: Final = 5
+
+
+def is_running_migration(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a stored service is a migration and has a running task."""
+    if service.pending_delete or is_scheduled(service) or not (is_job(service) or may_complete(service)):
+        return False
+    if not any(map(is_running, reader.find(Task, service_id=service.id))):
+        return False
+    return is_job(service) or _is_awaited(reader, service)
+
+
+def _is_awaited(reader: StoreReader, service: Service) -> bool:
+    name = name_of(service)
+    for other in reader.find(Service, stack_id=service.stack_id):
+        conditions = [each.condition for each in other.spec.depends_on if each.service == name]
+        if DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY in conditions or name in other.rollout.wait.migrations:
+            return True
+    return False
+
+
+def is_running(task: Task) -> bool:
+    """Returns whether a task's program has started, has not exited, and has not been told to stop."""
+    return task_states.should_run(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
+
+
+def is_finishing_migration(service: Service) -> bool:
+    """Returns whether a service waits for its own earlier run, which may finish but gets no new task."""
+    return name_of(service) in service.rollout.wait.migrations
+
+
+def wait_for_migrations(
+    reader: StoreReader, edited: Service, undeclared: Sequence[Service], now_ms: int, *, is_rollback: bool
+) -> Wait | None:
+    """Makes a service wait if its change would stop a running migration, or start a new run beside one.
+
+    Args:
+        reader: The state before the change.
+        edited: The new version of a service, which is modified.
+        undeclared: The stack's running migrations that are not in the file that is being deployed.
+        now_ms: The time of the change, in Unix milliseconds.
+        is_rollback: Whether the change is a rollback, which restores servers without waiting.
+
+    Returns:
+        The new wait, or None if the service has no migration to wait for.
+    """
+    if is_scheduled(edited):
+        return None
+    stored = reader.get(Service, edited.id)
+    awaited = []
+    if stored is not None and is_running_migration(reader, stored):
+        awaited.append(edited)
+    gets_new_tasks = stored is None or stored.spec_version != edited.spec_version or is_waiting(stored)
+    if gets_new_tasks and not (edited.rollout.is_skipped or edited.is_pending_removal):
+        runs_once = is_job(edited) or may_complete(edited)
+        if runs_once or not (is_rollback or is_stable(edited)):
+            awaited += undeclared
+    wait = _wait_for(reader, edited, awaited)
+    if wait is not None:
+        wait.since_unix_ms = edited.rollout.wait.since_unix_ms or now_ms
+        # A rollback must not be left waiting for the rollout of a dependency afterwards.
+        wait.accepts_stable = edited.rollout.wait.accepts_stable or is_rollback
+        set_wait(edited, wait)
+        transition(edited, RolloutEvent.RESTARTED)
+    return wait
+
+
+def with_migrations_checked(reader: StoreReader, service: Service, now_ms: int) -> Service:
+    """Returns a copy of a service that waits for migrations, with its wait updated to those that are still running.
+
+    When none is left, the service goes on to wait for its dependencies. A pruned migration is removed instead.
+    """
+    awaited = [each for name in service.rollout.wait.migrations for each in reader.find(Service, name=name)]
+    if wait := _wait_for(reader, service, awaited):
+        return with_obstacle(service, wait, now_ms)
+    if service.is_pending_removal and is_finishing_migration(service):
+        return as_removed(with_obstacle(service, None, now_ms), now_ms)
+    edited = with_obstacle(service, None if service.rollout.is_skipped else Wait(message=UNCHECKED), now_ms)
+    if is_finishing_migration(service) and not is_job(service):
+        # An automatic rollback must not repeat the migration that has just completed.
+        tasks = reader.find(Task, service_id=service.id)
+        completed = {task.spec_version for task in tasks if task.status.state == task_states.COMPLETE}
+        if service.previous.spec_version in completed:
+            edited.previous.has_completed = True
+    return edited
+
+
+def _wait_for(reader: StoreReader, service: Service, migrations: Sequence[Service]) -> Wait | None:
+    """Returns the wait of a service for those of `migrations` that still have to finish, or None if none has to."""
+    tasks = {name_of(each): _unfinished_tasks(reader, each, service) for each in migrations}
+    names = [name for name in tasks if tasks[name]]
+    if not names:
+        return None
+    first = names[0]
+    if first == name_of(service):
+        subject = "the migration that is still running"
+        command = f"orch kill {' '.join(sorted(map(slot_name, tasks[first]))[:_NAMED_TASKS])}"
+    else:
+        subject = f"the migration {first}, which is still running"
+        command = f"orch service rm {first}"
+    message = f"waits for {subject}; to stop it instead, run `{command}`"
+    return Wait(reason=WAIT_REASON_MIGRATION, service=first, message=message, migrations=names)
+
+
+def _unfinished_tasks(reader: StoreReader, migration: Service, waiting: Service) -> list[Task]:
+    """Returns the tasks of a migration that the service `waiting`, which may be the migration itself, waits for."""
+    keeps_current_run = migration.id == waiting.id and not (waiting.rollout.is_skipped or waiting.is_pending_removal)
+    unfinished = []
+    for task in reader.find(Task, service_id=migration.id):
+        is_current = keeps_current_run and task.spec_version == waiting.spec_version
+        if is_current or task.status.state < task_states.STARTING:
+            continue
+        # A task that has exited counts until the orchestrator has shut it down, so that no restart policy applies.
+        is_stopping = not task_states.is_terminal(task) and task_states.node_is_up(reader.get(Node, task.node_id))
+        if task_states.should_run(task) or is_stopping:
+            unfinished.append(task)
+    return unfinished
