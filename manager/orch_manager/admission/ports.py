@@ -9,11 +9,14 @@ from typing import Final
 from orch_manager.admission.standalone import is_starting
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.containers import is_stopped_container, taken_ports
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.ingress.routes_and_ports import claimed_routes, port_name, ports_among
 from orch_model.network.addressing import data_path_ports
-from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
+from orch_model.network.published_ports import ClusterPorts, HostPort, PortIndex, host_port_of
 from orch_model.services.modes import mention
+from orch_model.services.releases import is_leaving
+from orch_model.services.revisions import has_fallback
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
@@ -119,6 +122,33 @@ def _port_conflict(what: str, subject: str, port: PortConfig, owner: Service) ->
         why += " until its release has ended"
         advice = "publish another port, or wait for that release"
     return FailedPrecondition(what, why, advice)
+
+
+def check_stable_host_ports(reader: StoreReader, stack_id: str, written: Iterable[StoreObject], what: str) -> None:
+    """Checks that a deploy gives no service a host-mode port that another service's new revision gives up.
+
+    If that revision failed, its stable revision would find the port taken on its nodes.
+
+    Raises:
+        FailedPrecondition: such a port passes to another service of the stack.
+    """
+    stored = {service.id: service for service in reader.find(Service, stack_id=stack_id)}
+    changed = {item.id: item for item in written if isinstance(item, Service)}
+    given_up = PortIndex()
+    for service in (stored | changed).values():
+        if has_fallback(service) and not is_leaving(service):
+            for port in new_ports(service.previous.spec, service):
+                if port.mode == PublishMode.PUBLISH_MODE_HOST:
+                    given_up.add(host_port_of(port), mention(service.spec))
+    for service in changed.values():
+        for port in new_ports(service.spec, stored.get(service.id)):
+            if owner := min(set(given_up.clashes(host_port_of(port))) - {mention(service.spec)}, default=""):
+                why = (
+                    f"{mention(service.spec)} publishes port {port_name(port)}, "
+                    f"which the stable revision of {owner} needs if the release fails"
+                )
+                advice = f"first deploy {owner} without the port, and publish it again once that release has succeeded"
+                raise FailedPrecondition(what, why, advice)
 
 
 def new_ports(spec: ServiceSpec, current: Service | None) -> list[PortConfig]:

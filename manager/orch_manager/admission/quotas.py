@@ -14,6 +14,7 @@ from orch_model.access.teams import has_quota
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global, mention, most_tasks
 from orch_model.services.pods import target_chain
+from orch_model.services.revisions import has_fallback
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Team
 from orch_rpc.errors import Denial, FailedPrecondition, PolicyRefusal
@@ -49,6 +50,23 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str)
                 "request less (see orch team ls), or ask an admin to raise the quota",
                 denial=Denial.QUOTA,
             )
+        before += _held_for_stable_revisions(reader, old.values())
+        after += _held_for_stable_revisions(reader, (old | new).values())
+        if reason := exceeded_reason(team, before, after):
+            why = f"{reason} while the stable revisions keep their higher memory limits, in case the release fails"
+            advice = "deploy the lower limits first, and use the freed memory once that release has succeeded"
+            raise PolicyRefusal(what, why, advice, denial=Denial.QUOTA)
+
+
+def _held_for_stable_revisions(reader: StoreReader, services: Iterable[Service]) -> Usage:
+    """Returns the memory that services need in addition to `requested_usage` if their new revisions fail."""
+    held_bytes = 0
+    for service in filter(has_fallback, services):
+        stable = Service(spec=service.previous.spec, pending_delete=service.pending_delete)
+        needed, requested = requested_usage(reader, [stable]), requested_usage(reader, [service])
+        tasks = min(needed.tasks, requested.tasks)  # A lower replica count applies to the stable revision too.
+        held_bytes += max(0, tasks * charged_memory_bytes(stable.spec.task) - requested.memory_bytes)
+    return Usage(memory_bytes=held_bytes)
 
 
 def check_new_quota(reader: StoreReader, team: Team, what: str) -> None:

@@ -141,7 +141,15 @@ async def test_a_slow_update_does_not_free_memory(cluster: QuotaCluster) -> None
     slow = sized(3, 10)
     slow.task.container.env.append("NEW=1")
     slow.update.parallelism, slow.update.delay_ms = 1, 3_600_000
-    await cluster.apply(stack(slow, sized(1, 280, "other")))
+    with pytest.raises(PolicyRefusal, match="stable revisions keep their higher memory limits"):
+        await cluster.apply(stack(slow, sized(1, 280, "other")))
+    # A rollback makes the restored revisions stable at once, so only the scheduler can hold their tasks back.
+    slow.update.delay_ms = 0
+    slow.rollback.parallelism, slow.rollback.delay_ms = 1, 3_600_000
+    for web, other_mib in ((slow, 10), (slow, 280), (sized(3, 10), 10), (sized(3, 100), 10)):
+        await cluster.apply(stack(web, sized(1, other_mib, "other")))
+        await asyncio.sleep(15)
+    await cluster.manager.control.stacks.apply(ApplyStackRequest(spec={"name": "shop"}, rollback={"to_release": 3}))
     assert sum(task.spec.resources.limits.memory_bytes for task in await cluster.settled()) <= 310 * MIB
     assert [task.service_name for task in await cluster.settled(task_states.PENDING)] == ["shop_other"]
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from orch_manager.admission.access_rules import admit_access_rules
 from orch_manager.admission.permissions import TeamPermissions
+from orch_manager.admission.ports import check_stable_host_ports
 from orch_manager.admission.privileges import describe_grants
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, normalized_to_stored
@@ -152,6 +153,7 @@ class DeploymentPlanner:
         self._result.updates += [*self._same_spec_updates, *self._parts.confirmed_networks]
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
+        check_stable_host_ports(self._reader, self._result.stack_id, written, self._what)
         self._result.updates += move_routes_and_ports(self._reader, self._result.stack_id, written, self._now_ms)
         self._admit_access_rules()
         for item in (*self._result.creates, *self._result.updates):
