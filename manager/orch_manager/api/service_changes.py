@@ -19,7 +19,7 @@ from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.kept_access_rules import keep_access_rules, kept_access_rule_warnings
-from orch_manager.releases.migrations import wait_for_migrations
+from orch_manager.releases.migrations import running_migrations, wait_for_migrations
 from orch_manager.releases.pod_revisions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.pods import added_sidecars, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
@@ -112,7 +112,9 @@ def write_spec(
     if is_restart and is_scheduled(edited) and not is_suspended(edited):
         job_schedules.start_run(edited, now_ms, "the job was restarted")
     if not is_restart:  # A restart is a request to replace the running tasks.
-        wait_for_migrations(transaction, edited, [], now_ms, is_rollback=rollback)
+        wait_for_migrations(
+            transaction, edited, running_migrations(transaction, [service]), now_ms, is_rollback=rollback
+        )
     about_access += declare_access_rules(transaction, written, [] if rollback else [name_of(edited)], what)
     found = about_access + data_warnings(transaction, written)
     for each in written:

@@ -10,7 +10,8 @@ no longer in the stack file, because a new service may be one of those under ano
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import cache, partial
 from typing import Final
 
 from orch_manager.releases.completed_work import may_complete
@@ -30,22 +31,30 @@ from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 _NAMED_TASKS: Final = 5
 
 
-def is_running_migration(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a stored service is a migration and has a running task."""
-    if service.pending_delete or is_scheduled(service) or not (is_job(service) or may_complete(service)):
-        return False
-    if not any(map(is_running, reader.find(Task, service_id=service.id))):
-        return False
-    return is_job(service) or _is_awaited(reader, service)
+def running_migrations(reader: StoreReader, services: Iterable[Service]) -> list[Service]:
+    """Returns those of `services` that are migrations and have a running task."""
+    awaited_names = cache(partial(_awaited_names, reader))
+    found = []
+    for service in services:
+        if service.pending_delete or is_scheduled(service):
+            continue
+        is_migration = is_job(service) or (
+            may_complete(service) and name_of(service) in awaited_names(service.stack_id)
+        )
+        if is_migration and any(map(is_running, reader.find(Task, service_id=service.id))):
+            found.append(service)
+    return found
 
 
-def _is_awaited(reader: StoreReader, service: Service) -> bool:
-    name = name_of(service)
-    for other in reader.find(Service, stack_id=service.stack_id):
-        conditions = [each.condition for each in other.spec.depends_on if each.service == name]
-        if DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY in conditions or name in other.rollout.wait.migrations:
-            return True
-    return False
+def _awaited_names(reader: StoreReader, stack_id: str) -> set[str]:
+    """Returns the names of the services whose completion a service of a stack depends on, or is waiting for."""
+    names: set[str] = set()
+    for service in reader.find(Service, stack_id=stack_id):
+        names.update(service.rollout.wait.migrations)
+        for dependency in service.spec.depends_on:
+            if dependency.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
+                names.add(dependency.service)
+    return names
 
 
 def is_running(task: Task) -> bool:
@@ -59,14 +68,14 @@ def is_finishing_migration(service: Service) -> bool:
 
 
 def wait_for_migrations(
-    reader: StoreReader, edited: Service, undeclared: Sequence[Service], now_ms: int, *, is_rollback: bool
+    reader: StoreReader, edited: Service, migrations: Sequence[Service], now_ms: int, *, is_rollback: bool
 ) -> Wait | None:
     """Makes a service wait if its change would stop a running migration, or start a new run beside one.
 
     Args:
         reader: The state before the change.
         edited: The new version of a service, which is modified.
-        undeclared: The stack's running migrations that are not in the file that is being deployed.
+        migrations: The `running_migrations` to consider: the service itself, and those that its stack file has dropped.
         now_ms: The time of the change, in Unix milliseconds.
         is_rollback: Whether the change is a rollback, which restores servers without waiting.
 
@@ -76,14 +85,12 @@ def wait_for_migrations(
     if is_scheduled(edited):
         return None
     stored = reader.get(Service, edited.id)
-    awaited = []
-    if stored is not None and is_running_migration(reader, stored):
-        awaited.append(edited)
+    awaited = [each for each in migrations if each.id == edited.id]  # The message names these first.
     gets_new_tasks = stored is None or stored.spec_version != edited.spec_version or is_waiting(stored)
     if gets_new_tasks and not (edited.rollout.is_skipped or edited.is_pending_removal):
         runs_once = is_job(edited) or may_complete(edited)
         if runs_once or not (is_rollback or is_stable(edited)):
-            awaited += undeclared
+            awaited += [each for each in migrations if each.id != edited.id]
     wait = _wait_for(reader, edited, awaited)
     if wait is not None:
         wait.since_unix_ms = edited.rollout.wait.since_unix_ms or now_ms

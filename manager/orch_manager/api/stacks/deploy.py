@@ -35,7 +35,7 @@ from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, may_complete, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
-from orch_manager.releases.migrations import is_running_migration, wait_for_migrations
+from orch_manager.releases.migrations import running_migrations, wait_for_migrations
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
@@ -182,12 +182,16 @@ class DeploymentPlanner:
 
     def _wait_for_migrations(self) -> None:
         """Makes the written services wait for the migrations that are still running, and says so in the plan."""
-        undeclared = [service for service in self._undeclared() if is_running_migration(self._reader, service)]
+        services = self._reader.find(Service, stack_id=self._result.stack_id)
+        migrations = {service.id: service for service in running_migrations(self._reader, services)}
+        undeclared = [service for service in self._undeclared() if service.id in migrations]
         changes = {change.id: change for change in self._result.changes}
         for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
             if not isinstance(item, Service):
                 continue
             awaited = [each for each in undeclared if self._is_pruned(each) or self._may_be_renamed(each, item)]
+            if item.id in migrations:
+                awaited.append(migrations[item.id])
             if wait := wait_for_migrations(self._reader, item, awaited, self._now_ms, is_rollback=bool(self._restored)):
                 change = changes[item.id]
                 change.remark = "; ".join(filter(None, (change.remark, f"it {wait.message}")))

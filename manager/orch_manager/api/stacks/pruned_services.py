@@ -8,7 +8,7 @@ from orch_manager.admission.quotas import check_quotas
 from orch_manager.api.stacks.changes import route_changes
 from orch_manager.api.stacks.dry_run import DryRun
 from orch_manager.api.stacks.parts import Deployment
-from orch_manager.releases.migrations import is_running_migration, wait_for_migrations
+from orch_manager.releases.migrations import running_migrations, wait_for_migrations
 from orch_manager.releases.pending_removal import as_removed, is_worth_keeping, stop_first_reasons
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -29,7 +29,7 @@ def prune_services(
     the other services of the deploy.
     """
     written = [item for item in (*result.creates, *result.updates) if isinstance(item, Service)]
-    migrations = {service.id for service in pruned if is_running_migration(reader, service)}
+    migrations = {service.id for service in running_migrations(reader, pruned)}
     useful = [service for service in pruned if service.id not in migrations and is_worth_keeping(reader, service)]
     if not any(is_undecided(service) for service in written):
         # This deploy starts no rollout, but it may repeat a deploy that has not succeeded.
@@ -47,7 +47,7 @@ def prune_services(
         edited = copy_of(service) if stays else as_removed(service, now_ms)
         edited.is_pending_removal = stays
         if service.id in migrations:
-            wait_for_migrations(reader, edited, [], now_ms, is_rollback=False)
+            wait_for_migrations(reader, edited, [service], now_ms, is_rollback=False)
         if edited != service:
             result.updates.append(edited)
         result.note(CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))

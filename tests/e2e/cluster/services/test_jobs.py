@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.cluster.playground_driver import Playground
+from support.cluster.playground_driver import Playground, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -47,3 +47,28 @@ def test_a_deploy_waits_for_jobs_and_reports_their_failure(trio: Playground) -> 
         assert trio.orch("logs", "--raw", "batch_report").stdout == "done\n" * 3
     finally:
         trio.orch("stack", "rm", "batch")
+
+
+MIGRATION = """\
+services:
+  migrate:
+    image: test:1
+    command: ["sh", "-c", "echo begin NUMBER; test NUMBER = 2 || sleep 600"]
+    deploy: {mode: replicated-job}
+"""
+
+
+def test_a_deploy_waits_for_a_running_migration_and_its_advice_ends_the_wait(trio: Playground) -> None:
+    try:
+        trio.deploy("schema", MIGRATION.replace("NUMBER", "1"), "--detach")
+        (first,) = trio.wait_running("schema_migrate", 1)
+        waiting = trio.deploy("schema", MIGRATION.replace("NUMBER", "2"), "--timeout=2s", ok=False)
+        assert waiting.status
+        assert "`orch kill schema_migrate.1`" in waiting.stderr
+        assert [task.id for task in trio.running("schema_migrate")] == [first.id]
+
+        trio.orch("kill", "schema_migrate.1")
+        trio.orch("rollout", "status", "schema")
+        wait_for(lambda: trio.orch("logs", "--raw", "schema_migrate").stdout == "begin 1\nbegin 2\n", "both runs")
+    finally:
+        trio.orch("stack", "rm", "schema")
