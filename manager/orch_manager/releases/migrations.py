@@ -128,7 +128,7 @@ def _wait_for(reader: StoreReader, service: Service, migrations: Sequence[Servic
     if not names:
         return None
     first = names[0]
-    if first == name_of(service):
+    if first == name_of(service) and not service.is_pending_removal:
         subject = "the migration that is still running"
         command = f"orch kill {' '.join(sorted(map(slot_name, tasks[first]))[:_NAMED_TASKS])}"
     else:

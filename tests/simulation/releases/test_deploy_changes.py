@@ -72,6 +72,10 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
             response = await cluster.manager.control.stacks.plan(ApplyStackRequest(spec=shop(after)))
             (plan,) = response.placements or [PlacementPlan()]
             await cluster.deploy(shop(after))
+            if JOB in before:  # The new run waits for the tasks that are running.
+                for agent in cluster.agents:
+                    agent.end_programs(task_states.COMPLETE)
+                await asyncio.sleep(15)
             assert dict(plan.by_node) == Counter(node for key, node in cluster.running().items() if key not in old)
             desired = filter(task_states.should_run, cluster.store.all(Task))
             reasons = {task.status.message for task in desired if task.status.state == task_states.PENDING}

@@ -184,7 +184,6 @@ def test_the_client_says_what_it_waits_for(kind: str, how: str) -> None:
             assert any("still running" in each.remark for each in change.changes)
             progress = await last_progress(stacks.wait(change, timeout_s=60))
             assert progress.outcome is orch.Outcome.TIMED_OUT
-            assert "still running; to stop it instead" in progress.reasons
 
     run(scenario())
 

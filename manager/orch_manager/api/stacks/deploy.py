@@ -185,14 +185,16 @@ class DeploymentPlanner:
         services = self._reader.find(Service, stack_id=self._result.stack_id)
         migrations = {service.id: service for service in running_migrations(self._reader, services)}
         undeclared = [service for service in self._undeclared() if service.id in migrations]
+        pruned = set(map(name_of, filter(self._is_pruned, undeclared)))
         changes = {change.id: change for change in self._result.changes}
         for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
             if not isinstance(item, Service):
                 continue
-            awaited = [each for each in undeclared if self._is_pruned(each) or self._may_be_renamed(each, item)]
+            awaited = [each for each in undeclared if name_of(each) in pruned or self._may_be_renamed(each, item)]
             if item.id in migrations:
                 awaited.append(migrations[item.id])
-            if wait := wait_for_migrations(self._reader, item, awaited, self._now_ms, is_rollback=bool(self._restored)):
+            wait = wait_for_migrations(self._reader, item, awaited, self._now_ms, is_rollback=bool(self._restored))
+            if wait and wait.service not in pruned:  # A pruned migration has its own line in the plan.
                 change = changes[item.id]
                 change.remark = "; ".join(filter(None, (change.remark, f"it {wait.message}")))
 

@@ -52,7 +52,7 @@ def prune_services(
             result.updates.append(edited)
         result.note(CHANGE_KIND_REMOVE, edited, route_changes(service.spec, None))
         if service.id in migrations:
-            result.changes[-1].remark = f"its removal {edited.rollout.wait.message}"
+            result.changes[-1].remark = f"the release {edited.rollout.wait.message}"
         elif edited.is_pending_removal:
             result.changes[-1].remark = "pending removal: it runs until the release has succeeded"
         elif service.id in reasons:
