@@ -286,6 +286,12 @@ _ROWS: Final = (
         "in an administrator's stack, makes the Docker socket act as the team with this name",
     ),
     Setting(
+        "listen_timeout",
+        "listen_timeout_ms",
+        DURATION_OR_ZERO,
+        "how long a task without a health check may take to listen on its ports; with 0, it is ready at once",
+    ),
+    Setting(
         "stop_delay",
         "task.container.stop_delay_ms",
         DURATION,

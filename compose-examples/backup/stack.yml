@@ -6,7 +6,7 @@ services:
     environment: {POSTGRES_PASSWORD_FILE: /run/secrets/db_password}
     secrets: [db_password]
     volumes: ["data:/var/lib/postgresql/data"]
-    healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1], interval: 10s, start_period: 2m, start_interval: 1s}
+    healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1], interval: 10s, start_period: 2m}
 
   nightly:
     build: .

@@ -21,7 +21,6 @@ services:
       interval: 5s
       timeout: 4s
       start_period: 10s
-      start_interval: 500ms
       retries: 6
     stop_grace_period: 5s
     deploy:
@@ -45,7 +44,6 @@ services:
       interval: 5s
       timeout: 2s
       start_period: 5s
-      start_interval: 500ms
       retries: 3
     deploy:
       replicas: 1

@@ -3,7 +3,6 @@
 x-timing: &timing
   interval: 5s
   start_period: 30s
-  start_interval: 200ms
 
 services:
   cache:

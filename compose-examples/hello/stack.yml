@@ -17,7 +17,6 @@ services:
       interval: 5s
       timeout: 2s
       start_period: 2s
-      start_interval: 250ms
       retries: 3
     stop_grace_period: 5s
     deploy:

@@ -11,7 +11,6 @@ x-server: &server
     test: ["CMD", "/bin/wget", "-q", "-O", "/dev/null", "http://127.0.0.1:8080/health.txt"]
     interval: 10s
     start_period: 10s
-    start_interval: 200ms
 
 services:
   web:

@@ -11,7 +11,6 @@ services:
       test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://127.0.0.1/"]
       interval: 5s
       start_period: 10s
-      start_interval: 250ms
     deploy:
       replicas: 2
       update_config:

@@ -6,6 +6,6 @@
 services:
   cache:
     image: redis:7
-    healthcheck: {start_period: 30s, start_interval: 200ms}
+    healthcheck: {start_period: 30s}
     x-orch:
       healthcheck: {tcp: 6379}

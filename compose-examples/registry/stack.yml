@@ -13,7 +13,6 @@ services:
     healthcheck:
       test: ["CMD", "wget", "-q", "-O", "/dev/null", "http://127.0.0.1:5000/v2/"]
       start_period: 30s
-      start_interval: 500ms
 
 configs:
   settings: {file: registry.yml}

@@ -35,7 +35,6 @@ services:
     healthcheck:
       test: ["CMD", "/bin/wget", "-q", "-O", "/dev/null", "http://127.0.0.1:8080/health.txt"]
       start_period: 30s
-      start_interval: 250ms
     deploy:
       replicas: 2
       update_config: {order: start-first}

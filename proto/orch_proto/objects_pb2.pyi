@@ -1631,6 +1631,7 @@ class Rollout(_message.Message):
     EVALUATION_FIELD_NUMBER: _builtins.int
     ROLLS_WITH_POD_FIELD_NUMBER: _builtins.int
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
+    LISTENING_FIELD_NUMBER: _builtins.int
     phase: Global___RolloutPhase.ValueType
     """Changes only through the table in orch_model/services/rollouts.py."""
     rolls_with_pod: _builtins.bool
@@ -1653,6 +1654,10 @@ class Rollout(_message.Message):
 
     @_builtins.property
     def evaluation(self) -> Global___RolloutEvaluation: ...
+    @_builtins.property
+    def listening(self) -> Global___ListeningPorts:
+        """The ports on which the latest revision listens. Unset until they are known."""
+
     def __init__(
         self,
         *,
@@ -1662,10 +1667,11 @@ class Rollout(_message.Message):
         evaluation: Global___RolloutEvaluation | None = ...,
         rolls_with_pod: _builtins.bool = ...,
         is_skipped: _builtins.bool = ...,
+        listening: Global___ListeningPorts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["evaluation", b"evaluation", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["evaluation", b"evaluation", "listening", b"listening", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evaluation", b"evaluation", "is_skipped", b"is_skipped", "phase", b"phase", "rolls_with_pod", b"rolls_with_pod", "update", b"update", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evaluation", b"evaluation", "is_skipped", b"is_skipped", "listening", b"listening", "phase", b"phase", "rolls_with_pod", b"rolls_with_pod", "update", b"update", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1848,6 +1854,7 @@ class Revision(_message.Message):
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
     STAYS_STOPPED_FIELD_NUMBER: _builtins.int
     HAS_COMPLETED_FIELD_NUMBER: _builtins.int
+    LISTENING_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     spec_version: _builtins.int
     """The spec_version that the revision's tasks have. Revisions that can take over each other's tasks have the same
@@ -1871,6 +1878,10 @@ class Revision(_message.Message):
         revision.
         """
 
+    @_builtins.property
+    def listening(self) -> Global___ListeningPorts:
+        """The ports on which the revision listens. Unset if they are not known."""
+
     def __init__(
         self,
         *,
@@ -1881,14 +1892,68 @@ class Revision(_message.Message):
         lost_slots: _abc.Iterable[_builtins.str] | None = ...,
         stays_stopped: _builtins.bool = ...,
         has_completed: _builtins.bool = ...,
+        listening: Global___ListeningPorts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["listening", b"listening", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "lost_slots", b"lost_slots", "number", b"number", "phase", b"phase", "spec", b"spec", "spec_version", b"spec_version", "stays_stopped", b"stays_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_completed", b"has_completed", "listening", b"listening", "lost_slots", b"lost_slots", "number", b"number", "phase", b"phase", "spec", b"spec", "spec_version", b"spec_version", "stays_stopped", b"stays_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Revision: _TypeAlias = Revision  # noqa: Y015
+
+@_typing.final
+class ListeningPorts(_message.Message):
+    """The TaskStatus.listening_ports of one of a revision's tasks, kept for the time when the revision has no tasks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PORTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        ports: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ports", b"ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListeningPorts: _TypeAlias = ListeningPorts  # noqa: Y015
+
+@_typing.final
+class PortWait(_message.Message):
+    """The TCP ports on which a task must listen before it is RUNNING. A task with a health check ignores them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PORTS_FIELD_NUMBER: _builtins.int
+    REQUIRED_PORTS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    timeout_ms: _builtins.int
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def required_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The task fails if one of these `ports` is still closed after the timeout. Otherwise, it counts as ready then."""
+
+    def __init__(
+        self,
+        *,
+        ports: _abc.Iterable[_builtins.int] | None = ...,
+        required_ports: _abc.Iterable[_builtins.int] | None = ...,
+        timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ports", b"ports", "required_ports", b"required_ports", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PortWait: _TypeAlias = PortWait  # noqa: Y015
 
 @_typing.final
 class Wait(_message.Message):
@@ -2190,6 +2255,7 @@ class Task(_message.Message):
     FINISHES_REQUESTS_FIELD_NUMBER: _builtins.int
     BTRFS_VOLUMES_FIELD_NUMBER: _builtins.int
     STOP_FIRST_REASON_FIELD_NUMBER: _builtins.int
+    PORT_WAIT_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     RUNS_FIELD_NUMBER: _builtins.int
@@ -2278,6 +2344,10 @@ class Task(_message.Message):
         """The volumes that the node must create as btrfs subvolumes if it does not have them. Set only in assignments."""
 
     @_builtins.property
+    def port_wait(self) -> Global___PortWait:
+        """Unset if the task is not expected to listen. It has no ports if the expected ones have stayed closed before."""
+
+    @_builtins.property
     def move(self) -> Global___TaskMove: ...
     @_builtins.property
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]:
@@ -2321,6 +2391,7 @@ class Task(_message.Message):
         finishes_requests: _builtins.bool = ...,
         btrfs_volumes: _abc.Iterable[_builtins.str] | None = ...,
         stop_first_reason: _builtins.str = ...,
+        port_wait: Global___PortWait | None = ...,
         move: Global___TaskMove | None = ...,
         refusals: _abc.Iterable[Global___Refusal] | None = ...,
         runs: Global___EarlierRuns | None = ...,
@@ -2328,9 +2399,9 @@ class Task(_message.Message):
         replaced_for: _builtins.str = ...,
         team: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "port_wait", b"port_wait", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "port_wait", b"port_wait", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015

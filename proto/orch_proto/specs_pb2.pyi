@@ -1151,11 +1151,16 @@ class ServiceSpec(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     STANDALONE_STATE_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
+    LISTEN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     standalone_state: _types_pb2.TaskState.ValueType
     """Standalone containers only: READY (created), RUNNING (started) or SHUTDOWN (stopped)."""
     idle_after_ms: _builtins.int
     """Scale to zero after this long without a request to a route. The next request starts the tasks again. 0 disables
     this.
+    """
+    listen_timeout_ms: _builtins.int
+    """How long a new task without a health check may take to listen on its ports. With 0, it is ready once it has
+    started.
     """
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
@@ -1192,12 +1197,15 @@ class ServiceSpec(_message.Message):
         canary: Global___CanaryConfig | None = ...,
         standalone_state: _types_pb2.TaskState.ValueType = ...,
         idle_after_ms: _builtins.int = ...,
+        listen_timeout_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms", "annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "listen_timeout_ms", b"listen_timeout_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms", "annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "listen_timeout_ms", b"listen_timeout_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__listen_timeout_ms: _TypeAlias = _typing.Literal["listen_timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__listen_timeout_ms: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__listen_timeout_ms) -> _WhichOneofReturnType__listen_timeout_ms | None: ...
 
 Global___ServiceSpec: _TypeAlias = ServiceSpec  # noqa: Y015
 

@@ -216,6 +216,8 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     FAILURE_REASON_HOOK: _FailureReason.ValueType  # 130
     FAILURE_REASON_POLICY: _FailureReason.ValueType  # 131
     """the node refuses one of the task's privileges"""
+    FAILURE_REASON_NOT_LISTENING: _FailureReason.ValueType  # 1820
+    """one of PortWait.required_ports stayed closed"""
 
 class FailureReason(_FailureReason, metaclass=_FailureReasonEnumTypeWrapper):
     """Why a task ended, for restart accounting and metrics."""
@@ -240,6 +242,8 @@ FAILURE_REASON_DISK_LIMIT: FailureReason.ValueType  # 20
 FAILURE_REASON_HOOK: FailureReason.ValueType  # 130
 FAILURE_REASON_POLICY: FailureReason.ValueType  # 131
 """the node refuses one of the task's privileges"""
+FAILURE_REASON_NOT_LISTENING: FailureReason.ValueType  # 1820
+"""one of PortWait.required_ports stayed closed"""
 Global___FailureReason: _TypeAlias = FailureReason  # noqa: Y015
 
 class _HealthState:
@@ -766,6 +770,8 @@ class TaskStatus(_message.Message):
     HAS_ANONYMOUS_VOLUME_FIELD_NUMBER: _builtins.int
     SUBVOLUMES_FIELD_NUMBER: _builtins.int
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
+    CLOSED_PORTS_FIELD_NUMBER: _builtins.int
+    OUTLASTED_GRACE_PERIOD_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -794,6 +800,8 @@ class TaskStatus(_message.Message):
     """The ID of a standalone container's image, once the container is prepared. The image's tag may have moved since."""
     has_anonymous_volume: _builtins.bool
     """Whether the prepared task has an anonymous volume, which its image may have declared."""
+    outlasted_grace_period: _builtins.bool
+    """Whether the container had to be killed, because it did not exit within its grace period after the stop signal."""
     @_builtins.property
     def container(self) -> Global___ContainerStatus: ...
     @_builtins.property
@@ -812,6 +820,12 @@ class TaskStatus(_message.Message):
     def listening_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The TCP ports on which a running task accepts connections from outside its network namespace, sorted. Ephemeral
         ports are left out, unless a route or a published port leads to them.
+        """
+
+    @_builtins.property
+    def closed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports of Task.port_wait that a starting task is still waiting for. Afterwards, those that were still closed
+        when the wait ended.
         """
 
     def __init__(
@@ -836,10 +850,12 @@ class TaskStatus(_message.Message):
         has_anonymous_volume: _builtins.bool = ...,
         subvolumes: _abc.Iterable[_builtins.str] | None = ...,
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
+        closed_ports: _abc.Iterable[_builtins.int] | None = ...,
+        outlasted_grace_period: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "listening_ports", b"listening_ports", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "closed_ports", b"closed_ports", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "listening_ports", b"listening_ports", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "outlasted_grace_period", b"outlasted_grace_period", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

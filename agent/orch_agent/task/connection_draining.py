@@ -10,13 +10,12 @@ HAProxy.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Collection
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_interface
-from pathlib import Path
+from ipaddress import IPv4Network, IPv6Network, ip_interface
 from typing import Any, Final
 
+from orch_agent.task.sockets import has_clients
 from orch_model.services.stop_delay import fixed_stop_delay_ms, longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
@@ -24,11 +23,6 @@ from orch_support import loggers
 
 log = loggers.get("task")
 _POLL_INTERVAL_S: Final = 0.05
-#: The most that is read of /proc/PID/net/tcp. A larger socket table is assumed to contain connections.
-_TABLE_BYTES: Final = 1 << 20
-_LISTEN: Final = "0A"
-#: The states of connections that are established, opening, or closing with data in flight (include/net/tcp_states.h).
-_OPEN: Final = frozenset({"01", "03", "04", "08", "09", "0B"})
 
 
 class ConnectionDrain:
@@ -88,42 +82,3 @@ class ConnectionDrain:
     async def _wait_for_clients(self, pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -> None:
         while not self._at_once and await asyncio.to_thread(has_clients, pid, ignored):  # noqa: ASYNC110 -- there is no event to wait for
             await asyncio.sleep(_POLL_INTERVAL_S)
-
-
-def has_clients(pid: int, ignored: Collection[IPv4Network | IPv6Network] = ()) -> bool:
-    """Returns whether any listening TCP port in a process's network namespace has an open connection.
-
-    Connections from addresses in the `ignored` networks do not count.
-    """
-    listening: set[str] = set()
-    connected: set[str] = set()
-    for name in ("tcp", "tcp6"):
-        try:
-            with Path(f"/proc/{pid}/net/{name}").open(encoding="ascii") as file:
-                table = file.read(_TABLE_BYTES)
-        except OSError:
-            continue
-        if len(table) == _TABLE_BYTES:
-            return True
-        for line in table.splitlines()[1:]:
-            _, local, remote, state = line.split(maxsplit=4)[:4]
-            port = local.rpartition(":")[2]
-            if state == _LISTEN:
-                listening.add(port)
-            elif state in _OPEN and port not in connected:
-                is_ignored = any(_address(remote) in each for each in ignored)
-                if not is_ignored:
-                    connected.add(port)
-    return not listening.isdisjoint(connected)
-
-
-def _address(text: str) -> IPv4Address | IPv6Address:
-    """Returns the IP address in an ADDRESS:PORT field of /proc/net/tcp or tcp6.
-
-    The kernel writes the address in hexadecimal, as 32-bit words in the host's byte order.
-    """
-    digits = text.partition(":")[0]
-    packed = b"".join(int(digits[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(digits), 8))
-    if len(digits) == 8:
-        return IPv4Address(packed)
-    return IPv6Address(packed).ipv4_mapped or IPv6Address(packed)

@@ -15,6 +15,7 @@ import copy
 import signal
 import socket
 import time
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -30,9 +31,11 @@ from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.context import TaskContext
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.device_hooks import DeviceHooks
+from orch_agent.task.health import HealthPlan
 from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.pods import PodLink
+from orch_agent.task.port_monitor import PortMonitor
 from orch_agent.task.preparation import PreparedTask
 from orch_agent.task.record import TaskRecord
 from orch_agent.task.setup.sidecar import join_target
@@ -90,6 +93,7 @@ class TaskController:
         self._existing = existing
         self._pod = PodLink.of(task, self.status, context.pods, has_container=existing is not None)
         self._settings = AppliedSettings(task, context, self.tracker, self._pod, record)
+        self._ports = PortMonitor(lambda: self.task, self.tracker, context)
         #: Set whenever the leader changes the task or its pod changes. Every task has a pod link, even outside a pod.
         self._task_or_pod_changed = self._pod.changed
         self._device_hooks = (
@@ -384,17 +388,8 @@ class TaskController:
             self.prepared = await self._context.preparer.adopt(self.task)
         if self.status.state < types.TASK_STATE_RUNNING:
             await run_unless(self._run_post_start_hooks(), self._wait_for_stop_request())
-        if self.prepared.health is not None and is_standalone(self.task):
-            self.status.health.state = self.status.health.state or types.HEALTH_STATE_STARTING
-        # A standalone container does not wait for its health check: its health is only reported.
-        awaits_health = self.prepared.health is not None and not is_standalone(self.task)
-        if not awaits_health and not self._should_stop():
-            self._mark_running("started")
-        elif self.status.state == types.TASK_STATE_STARTING and not self._should_stop():
-            self.status.message = "starting: waiting for the health check to pass"
-            self.tracker.report()
-        monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records, self.connect)
-        probing = asyncio.get_running_loop().create_task(monitor.run(self.prepared.health, self._mark_running))
+        probing = self._start_probing(self.prepared.health)
+        listening = asyncio.get_running_loop().create_task(self._ports.run())
         stop_requested = asyncio.get_running_loop().create_task(self._wait_for_stop_request())
         limiting = asyncio.get_running_loop().create_task(self._settings.apply_changes_in_place())
         try:
@@ -415,8 +410,40 @@ class TaskController:
                 await self._stop()
                 self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
         finally:
-            for job in (probing, stop_requested, limiting):
+            for job in (probing, listening, stop_requested, limiting):
                 job.cancel()
+
+    def _start_probing(self, health: HealthPlan | None) -> asyncio.Task[TaskFailure]:
+        """Starts what decides when the task is RUNNING: its health check, or else the wait for its ports.
+
+        A task that has neither is RUNNING at once. The returned job ends only if the task fails.
+        """
+        is_starting = self.status.state < types.TASK_STATE_RUNNING and not self._should_stop()
+        if health is None and self.task.HasField("port_wait") and is_starting:
+            self.status.closed_ports[:] = self.task.port_wait.ports
+            return asyncio.get_running_loop().create_task(self._wait_for_ports())
+        if health is not None and is_standalone(self.task):
+            self.status.health.state = self.status.health.state or types.HEALTH_STATE_STARTING
+        # A standalone container does not wait for its health check: its health is only reported.
+        awaits_health = health is not None and not is_standalone(self.task)
+        if not awaits_health and not self._should_stop():
+            self._mark_up(partial(self._mark_running, "started"))
+        elif is_starting:
+            self.status.message = "starting: waiting for the health check to pass"
+            self.tracker.report()
+        monitor = HealthMonitor(self.task, self.tracker, self._context.runtime, self._context.records, self.connect)
+        return asyncio.get_running_loop().create_task(monitor.run(health, self._mark_healthy))
+
+    async def _wait_for_ports(self) -> TaskFailure:
+        """Reports the task as RUNNING once it listens on its ports. Returns only if the task fails to do that."""
+        # The sidecars start first, because one of them may be what listens.
+        sidecars_run = asyncio.Event()
+        self._mark_up(sidecars_run.set)
+        await sidecars_run.wait()
+        if failure := await self._ports.wait_until_listening():
+            return failure
+        self._mark_running("started")
+        return await asyncio.Future[TaskFailure]()
 
     async def _run_post_start_hooks(self) -> None:
         """Runs the post_start hooks, which must succeed before the task counts as running."""
@@ -461,9 +488,7 @@ class TaskController:
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
         async with self._context.freezes.thawed(self.task):
-            return await terminate(
-                self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid
-            )
+            return await terminate(self._context.runtime, self.task, settings, self._exit, self.tracker)
 
     async def _has_exited(self) -> bool:
         await asyncio.wait({self._exit}, timeout=0)
@@ -473,18 +498,22 @@ class TaskController:
 
     # ---- states ------------------------------------------------------------------------------------
 
-    def _mark_running(self, message: str) -> None:
-        """Notes that the container is up, which lets its sidecars start, and reports RUNNING once they run too.
+    async def _mark_healthy(self) -> None:
+        await self._ports.scan()  # The status that says RUNNING then has the ports too, which saves a write.
+        self._mark_up(partial(self._mark_running, "healthy"))
 
-        Reporting it earlier would send traffic to a pod before all its members work. A task without sidecars is RUNNING
-        at once.
+    def _mark_up(self, on_pod_up: Callable[[], None]) -> None:
+        """Notes that the container is up, which lets its sidecars start, and calls `on_pod_up` once they run too.
+
+        A task that was RUNNING earlier would get traffic before all members of its pod work. If the task has no
+        sidecars, `on_pod_up` is called at once.
         """
-        awaited = self._pod.up(self.status.container.pid, partial(self._mark_pod_running, message))
+        awaited = self._pod.up(self.status.container.pid, on_pod_up)
         if awaited and self.status.state < types.TASK_STATE_RUNNING:
             self.tracker.set_message(f"starting: waiting for {', '.join(awaited)} in its pod", is_warning=True)
             self.tracker.report()
 
-    def _mark_pod_running(self, message: str) -> None:
+    def _mark_running(self, message: str) -> None:
         """Reports the task as RUNNING, once all of its sidecars are running.
 
         If the task is itself a sidecar, its target also stops waiting for it.

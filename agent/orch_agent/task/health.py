@@ -2,6 +2,9 @@
 
 The rules are Docker's (``HEALTHCHECK`` in the Dockerfile reference): failures during the start period do not count, one
 success ends the start period, and ``retries`` consecutive failures make the container unhealthy.
+
+A service's task gets no traffic until its first probe passes, so it is probed much more often than that while it
+starts. Most of those failures do not count, which leaves a slow starter all the time that its settings give it.
 """
 
 from __future__ import annotations
@@ -41,6 +44,9 @@ class HealthPlan:
     #: if `path` is empty.
     port: int = 0
     path: str = ""
+    #: Whether the container gets traffic only once it is healthy. That is true of a service's task, but not of a
+    #: standalone container.
+    gates_traffic: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +57,8 @@ class HealthView:
     failing_streak: int = 0
     last_output: str = ""
     was_probed: bool = False
+    #: The container's uptime at the end of the last probe that counted as a failure.
+    counted_at_s: float = 0.0
 
 
 def plan_health(
@@ -110,7 +118,9 @@ def _retries(config: types.HealthConfig, image: HealthCheck | None) -> int:
     return defaults.HEALTH_RETRIES
 
 
-def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str, age_s: float) -> HealthView:
+def after_probe(
+    plan: HealthPlan, view: HealthView, *, passed: bool, output: str, age_s: float, duration_s: float = 0.0
+) -> HealthView:
     """Returns the container's new health state and failure count, given the result of one probe.
 
     Args:
@@ -119,32 +129,55 @@ def after_probe(plan: HealthPlan, view: HealthView, *, passed: bool, output: str
         passed: whether the probe succeeded in time.
         output: the probe's output.
         age_s: the container's uptime when the probe started.
+        duration_s: how long the probe took.
     """
     view = replace(view, last_output=output[-defaults.HEALTH_OUTPUT_BYTES :], was_probed=True)
     if passed:
         return replace(view, state=types.HEALTH_STATE_HEALTHY, failing_streak=0)
-    if view.state == types.HEALTH_STATE_STARTING and age_s < plan.start_period_s:
+    if view.state == types.HEALTH_STATE_STARTING and age_s < _failures_count_from_s(plan, view):
         return view
     streak = view.failing_streak + 1
-    return replace(
-        view, state=types.HEALTH_STATE_UNHEALTHY if streak >= plan.retries else view.state, failing_streak=streak
-    )
+    state = types.HEALTH_STATE_UNHEALTHY if streak >= plan.retries else view.state
+    return replace(view, state=state, failing_streak=streak, counted_at_s=age_s + duration_s)
+
+
+def _failures_count_from_s(plan: HealthPlan, view: HealthView) -> float:
+    """Returns the uptime from which the next failed probe of a starting container counts against its retries."""
+    if not plan.gates_traffic:
+        return plan.start_period_s
+    if view.failing_streak:
+        return view.counted_at_s + plan.interval_s
+    if plan.retries == 1:  # The first failure that counts ends the task.
+        return plan.start_period_s + plan.interval_s
+    return plan.start_period_s + min(plan.interval_s, plan.start_interval_s)
+
+
+def next_look_in_s(age_s: float) -> float:
+    """Returns the seconds until the node looks again whether a task with this uptime has come up.
+
+    The delay is a fifth of the uptime, so it adds at most that share to any start, and a slow start costs few probes.
+    """
+    return max(age_s / 5, defaults.START_PROBE_MIN_MS / 1000)
 
 
 def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
     """Returns the seconds until the next health probe, from the end of the last probe or the container's start.
 
-    Docker runs the first probe after a full interval, which needlessly delays every new task. Here it runs after a
-    tenth of the interval, and after one second at most. During the start period, probes use the start interval if that
-    is shorter.
+    A service's task is probed often until its first pass. A standalone container follows Docker, which uses the start
+    interval only during the start period, except that its first probe comes within a second.
     """
-    if view.state == types.HEALTH_STATE_STARTING:
-        quick_s = min(plan.interval_s, plan.start_interval_s)
-        if not view.was_probed:
-            return min(quick_s / 10, 1.0)
-        if age_s < plan.start_period_s:
-            return quick_s
-    return plan.interval_s
+    if view.state != types.HEALTH_STATE_STARTING:
+        return plan.interval_s
+    quick_s = min(plan.interval_s, plan.start_interval_s)
+    first_s = min(quick_s / 10, 1.0)
+    if plan.gates_traffic:
+        delay_s = min(next_look_in_s(age_s), quick_s if view.was_probed else first_s)
+        # Probe as soon as a failure counts, so that a broken task does not take longer to fail with every retry.
+        counts_in_s = _failures_count_from_s(plan, view) - age_s
+        return min(delay_s, counts_in_s) if counts_in_s > 0 else delay_s
+    if not view.was_probed:
+        return first_s
+    return quick_s if age_s < plan.start_period_s else plan.interval_s
 
 
 async def run_next_probe(
@@ -189,7 +222,8 @@ async def run_next_probe(
             passed = False
             output = str(error)
         if passed or frozen_s() == frozen_before_s:
-            return after_probe(plan, view, passed=passed, output=output, age_s=age)
+            duration_s = age_s() - frozen_s() - age
+            return after_probe(plan, view, passed=passed, output=output, age_s=age, duration_s=duration_s)
 
 
 async def _probe(runtime: Runtime, container_id: str, plan: HealthPlan, connect: Connector) -> tuple[bool, str]:

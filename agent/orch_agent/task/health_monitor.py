@@ -7,7 +7,7 @@ container is only reported.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from orch_agent.errors import TaskFailure
@@ -35,17 +35,18 @@ class HealthMonitor:
         self._records = records
         self._health = HealthView()
 
-    async def run(self, plan: HealthPlan | None, mark_running: Callable[[str], None]) -> TaskFailure:
+    async def run(self, plan: HealthPlan | None, on_healthy: Callable[[], Awaitable[None]]) -> TaskFailure:
         """Runs health probes until a service's task is unhealthy, and returns the failure that ends the task.
 
         For a standalone container, or without a health check, it runs until it is cancelled.
 
         Args:
             plan: the health check, or None if the container has none.
-            mark_running: called with a status message when a service's task becomes healthy.
+            on_healthy: awaited when a service's task becomes healthy.
         """
         if plan is None:
             return await asyncio.Future[TaskFailure]()
+        plan = replace(plan, gates_traffic=not self._is_standalone)
         tracker = self._tracker
         if self._is_standalone:
             self._health = HealthView(tracker.status.health.state, tracker.status.health.failing_streak)
@@ -73,7 +74,7 @@ class HealthMonitor:
                 message = f"unhealthy: {health.failing_streak} health checks in a row failed{output}"
                 return TaskFailure(message, types.FAILURE_REASON_UNHEALTHY)
             if health.state == types.HEALTH_STATE_HEALTHY and before.state != types.HEALTH_STATE_HEALTHY:
-                mark_running("healthy")
+                await on_healthy()
 
     def _report_change(self, before: HealthView, health: HealthView) -> None:
         if not before.was_probed and health.failing_streak:

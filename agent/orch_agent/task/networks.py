@@ -15,6 +15,7 @@ from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.task.connections import connect_inside
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.setup.files import OWN_NAME_ADDRESS
+from orch_agent.task.sockets import listening_ports
 from orch_model.network.addressing import by_family
 from orch_model.services.modes import is_standalone
 from orch_network import protocol as network_protocol
@@ -106,6 +107,10 @@ class TaskNetworks:
         path = None if task.spec.container.namespaces.network == "host" else f"{self._namespaces}/task-{task.id}"
         addresses = (address.partition("/")[0] for attachment in task.networks for address in attachment.addresses)
         return await connect_inside(path, (*addresses, OWN_NAME_ADDRESS), port)
+
+    async def listening_ports(self, pid: int) -> set[int]:
+        """Returns the TCP ports on which other tasks can reach the task with this PID. Raises OSError on failure."""
+        return await asyncio.to_thread(listening_ports, pid)
 
     async def check_host_ports(self, task: objects.Task) -> None:
         """Raises `TaskFailure` if another process on this node uses a port that the task publishes in host mode."""

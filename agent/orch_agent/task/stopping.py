@@ -10,6 +10,7 @@ from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, Runtime
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.preparation import PreparedTask
+from orch_agent.task.status import StatusTracker
 from orch_proto import objects_pb2 as objects
 from orch_support import loggers
 
@@ -19,7 +20,11 @@ LAST_GRACE_S = 2.0  # The minimum grace period after pre_stop, as in Kubernetes.
 
 
 async def terminate(
-    runtime: Runtime, task: objects.Task, prepared: PreparedTask, exited: asyncio.Future[ContainerExit], *, pid: int
+    runtime: Runtime,
+    task: objects.Task,
+    prepared: PreparedTask,
+    exited: asyncio.Future[ContainerExit],
+    tracker: StatusTracker,
 ) -> ContainerExit:
     """Runs the pre_stop hooks, sends the stop signal and, after the grace period, SIGKILL. Returns the exit status.
 
@@ -28,7 +33,7 @@ async def terminate(
         task: the task to stop.
         prepared: provides the stop signal and the grace period.
         exited: completes when the container exits.
-        pid: the container's main process, for the log.
+        tracker: keeps the task's status, which records whether the grace period ran out.
     """
     requested = task.spec.standalone
     grace_s = requested.stop_grace_ms / 1000 if requested.HasField("stop_grace_ms") else prepared.stop_grace_s
@@ -38,10 +43,12 @@ async def terminate(
     if number != signal.SIGKILL:
         await send_signal(runtime, task.id, number)
         await asyncio.wait({exited}, timeout=max(deadline - time.monotonic(), min(grace_s, LAST_GRACE_S)))
+        tracker.status.outlasted_grace_period = grace_s > 0 and not exited.done()
     while not exited.done():
         await send_signal(runtime, task.id, signal.SIGKILL)
         await asyncio.wait({exited}, timeout=KILL_WAIT_S)
         if not exited.done():
+            pid = tracker.status.container.pid
             log.warning("task.kill_timed_out", task=task.id, service=task.service_name, slot=task.slot, pid=pid)
     return exited.result()
 

@@ -93,6 +93,7 @@ def sidecar_problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         "x-orch.routes": spec.endpoint.routes,
         "x-orch.canary": spec.HasField("canary"),
         "x-orch.autoscale": spec.HasField("autoscale"),
+        "x-orch.listen_timeout": spec.HasField("listen_timeout_ms"),
         "x-orch.disconnect_grace": spec.task.disconnect_grace_ms,
         "deploy.placement.preferences": spec.task.placement.preferences,
         "deploy.placement.max_replicas_per_node": spec.task.placement.max_replicas_per_node,

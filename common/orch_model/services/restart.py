@@ -2,7 +2,8 @@
 
 The leader applies it, and so does an agent that cannot reach a leader. It follows Swarm (SwarmKit:
 manager/orchestrator/restart/restart.go) and adds a backoff for crash loops. The first consecutive failures use the
-policy's delay. After that, the delay doubles up to a maximum. Running for ten minutes resets the count.
+policy's delay. After that, the delay doubles up to a maximum. Running for ten minutes resets the count, and so
+does a clean exit.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from orch_proto.types_pb2 import (
     FAILURE_REASON_HOOK,
     FAILURE_REASON_LOST,
     FAILURE_REASON_UNHEALTHY,
+    HEALTH_STATE_STARTING,
     RestartCondition,
     RestartPolicy,
     TaskState,
@@ -59,7 +61,7 @@ def restarts_so_far(history: Sequence[Task], spec_version: int, window_ms: int, 
     same = sorted(
         (task for task in history if task.spec_version == spec_version), key=lambda task: task.meta.created_at_unix_ms
     )
-    restarts = [task for task in same if task.restart_count or task.not_before_unix_ms]
+    restarts = [task for task in same if is_restart(task)]
     if not window_ms:
         return len(restarts)
     return sum(1 for task in restarts if task.meta.created_at_unix_ms >= now_ms - window_ms)
@@ -115,6 +117,23 @@ def uptime_ms(task: Task) -> int:
     return (container.finished_at_unix_ms or task.status.timestamp_unix_ms) - container.started_at_unix_ms
 
 
+def is_clean_exit(task: Task) -> bool:
+    """Returns whether a task has exited with code 0 after it had worked for a while, which is not a crash.
+
+    Many queue workers exit after a time limit, and expect to be restarted. An earlier exit more likely means that the
+    application has put itself in the background, or has nothing to run.
+    """
+    status = task.status
+    was_starting = bool(status.closed_ports) or status.health.state == HEALTH_STATE_STARTING
+    was_ready = bool(task.running_since_unix_ms) or not was_starting
+    return status.state == TaskState.TASK_STATE_COMPLETE and was_ready and uptime_ms(task) >= defaults.CLEAN_EXIT_MS
+
+
+def is_restart(task: Task) -> bool:
+    """Returns whether the restart policy created a task after a failure, or with a delay after a clean exit."""
+    return bool(task.restart_count or task.not_before_unix_ms)
+
+
 def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, now_ms: int) -> RestartDecision:
     """Decides whether and when to replace a task that finished without being stopped.
 
@@ -144,11 +163,18 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
             return RestartDecision(
                 restart=False, delay_ms=0, count=0, reason=f"restarted {done} times, reaching max_attempts"
             )
-    crashed_late = uptime_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
-    count = 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
+    count = _consecutive_failures(task)
     delay_ms = backoff_ms(policy, count)
     reason = f"task {state_reason(task)}"
     return RestartDecision(restart=True, delay_ms=delay_ms, count=count, reason=reason)
+
+
+def _consecutive_failures(task: Task) -> int:
+    """Returns how many tasks in a row have failed in the slot of a task that has just exited."""
+    if is_clean_exit(task):
+        return 0
+    crashed_late = uptime_ms(task) >= defaults.RESTART_BACKOFF_RESET_MS
+    return 1 if crashed_late else min(task.restart_count + 1, _MAX_RESTART_COUNT)
 
 
 def state_reason(task: Task) -> str:

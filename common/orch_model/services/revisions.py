@@ -68,6 +68,7 @@ def without_new_revision(service: Service) -> Service:
     view.revision = service.previous.number
     if not is_job(service):  # a job's `spec_version` counts its runs, so it stays
         view.spec_version = service.previous.spec_version
+    effects.copy_field(service.previous, view.rollout, "listening")
     view.ClearField("previous")
     forget_update(view)
     set_wait(view, None)

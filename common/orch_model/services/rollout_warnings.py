@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from orch_model.services.readiness import describe_ports
 from orch_proto.objects_pb2 import Service, Task
+from orch_support.units import format_duration_ms
 
 
 def rollout_warnings(service: Service, tasks: Sequence[Task], since_unix_ms: int) -> Iterator[str]:
@@ -19,3 +21,19 @@ def rollout_warnings(service: Service, tasks: Sequence[Task], since_unix_ms: int
     new = [task for task in tasks if task.meta.created_at_unix_ms >= since_unix_ms]
     if reason := next((task.stop_first_reason for task in new if task.stop_first_reason), ""):
         yield f"{name} had no room for start-first, so old tasks stopped first: {reason}"
+    if late := next((task for task in new if task.running_since_unix_ms and task.status.closed_ports), None):
+        ports = describe_ports(late.status.closed_ports)
+        timeout = format_duration_ms(late.port_wait.timeout_ms)
+        yield (
+            f"{name} counts as ready, but did not listen on {ports} within {timeout}: "
+            "check the port and that it binds to 0.0.0.0, or set x-orch.listen_timeout (0 turns the wait off)"
+        )
+    ended = (task for task in tasks if task.status.timestamp_unix_ms >= since_unix_ms)
+    if killed := next((task for task in ended if task.status.outlasted_grace_period), None):
+        yield f"{name} had to be killed, because it did not exit after its stop signal: {_stop_advice(killed)}"
+
+
+def _stop_advice(killed: Task) -> str:
+    """Returns how to make a task stop in time. Linux drops the signals for which a container's PID 1 has no handler."""
+    advice = "handle the signal, set stop_signal to one that it handles, or raise stop_grace_period"
+    return advice if killed.spec.container.init else f"set `init: true`; if that does not help, {advice}"

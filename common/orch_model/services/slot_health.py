@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from orch_model.services.modes import Slot, slot_of
-from orch_model.services.restart import EXIT_STATES, was_lost
+from orch_model.services.restart import EXIT_STATES, is_clean_exit, is_restart, was_lost
 from orch_model.services.vacancies import has_finished_its_work, not_restarted
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
@@ -103,12 +103,11 @@ def classify_task(task: Task, slot_tasks: Sequence[Task], criteria: SlotCriteria
     if state == TASK_STATE_RUNNING and criteria.is_steady(task):
         return SlotHealth(SlotClass.HEALTHY, task)
     has_exited = state in EXIT_STATES
+    ended = task if has_exited else _predecessor(task, slot_tasks)
+    if ended is not None and has_ended_as_intended(ended):
+        return SlotHealth(SlotClass.HEALTHY if state == TASK_STATE_RUNNING else SlotClass.COMPLETED, task)
     if not has_exited and not task.restart_count:
         return SlotHealth(SlotClass.PENDING if state <= TASK_STATE_PENDING else SlotClass.STARTING, task)
-    ended = task if has_exited else last_exit(slot_tasks)
-    if ended is not None and has_ended_as_intended(ended):
-        # A restart after a long delay is the usual way to emulate cron in Swarm, so it does not count as a crash.
-        return SlotHealth(SlotClass.HEALTHY if state == TASK_STATE_RUNNING else SlotClass.COMPLETED, task)
     is_loop = task.restart_count > 0 and criteria.is_crash_loop(task)
     return SlotHealth(SlotClass.CRASH_LOOPING if is_loop else SlotClass.RESTARTING, task, ended)
 
@@ -132,14 +131,25 @@ def has_crashed(task: Task) -> bool:
 
 
 def has_ended_as_intended(task: Task) -> bool:
-    """Returns whether a task has exited with code 0 and was meant to, as a job or a periodic task is."""
+    """Returns whether a task has exited with code 0 and was meant to.
+
+    That is true of a job, of a worker that has run for a while, and of a task with a long restart delay, which is the
+    usual way to emulate cron in Swarm.
+    """
+    if is_clean_exit(task):
+        return True
     return task.status.state == TASK_STATE_COMPLETE and (task.HasField("job_iteration") or has_finished_its_work(task))
 
 
 def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:
     """Returns whether a task is the restart of a task that has finished its work, rather than of one that crashed."""
-    ended = last_exit(slot_tasks) if task.restart_count else None
+    ended = _predecessor(task, slot_tasks)
     return ended is not None and has_ended_as_intended(ended)
+
+
+def _predecessor(task: Task, slot_tasks: Sequence[Task]) -> Task | None:
+    """Returns the task whose exit made the restart policy create `task`, if there is one and it is still kept."""
+    return last_exit(slot_tasks) if is_restart(task) else None
 
 
 def last_exit(tasks: Iterable[Task]) -> Task | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_model.services.modes import is_standalone
+from orch_model.services.restart import is_restart
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_READY, TASK_STATE_RUNNING, ContainerStatus
 
@@ -54,10 +55,9 @@ def awaits_start(task: Task) -> bool:
 
 def should_run(tasks: Iterable[Task]) -> bool:
     """Returns whether the standalone container with these tasks should be running, not stopped or only created."""
-    # A container that was created but not started waits in READY. So does a container that is about to be restarted,
-    # which has a restart count.
+    # A container that was created but not started waits in READY. So does a container that is about to be restarted.
     return any(
-        task.desired_state == TASK_STATE_RUNNING or (task.desired_state == TASK_STATE_READY and task.restart_count)
+        task.desired_state == TASK_STATE_RUNNING or (task.desired_state == TASK_STATE_READY and is_restart(task))
         for task in tasks
     )
 

@@ -30,7 +30,7 @@ from orch_model.services.modes import (
 )
 from orch_model.services.pods import sidecar_target, target_chain
 from orch_model.services.releases import fails_requests
-from orch_model.services.restart import EXIT_STATES, uptime_ms
+from orch_model.services.restart import EXIT_STATES, is_restart, uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
 from orch_model.services.rollouts import has_paused_update, was_rolled_back
 from orch_model.services.slot_health import (
@@ -254,7 +254,7 @@ class _Check:
 
     def _history(self, live: Task) -> Sequence[Task]:
         """Returns the tasks of a live task's slot. They matter only after a restart, and grouping them takes time."""
-        return self._by_slot[slot_of(live)] if live.restart_count else ()
+        return self._by_slot[slot_of(live)] if is_restart(live) else ()
 
     def _has_recovered(self, task: Task) -> bool:
         """Returns whether a running task has run long enough to count as recovered from the crashes before it.

@@ -25,6 +25,7 @@ from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import outage_advice, stranded_standby
 from orch_model.volumes.copies import loss_advice
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Refusal, Service, Task
 
@@ -105,12 +106,14 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
             advice = "Bring back a node that has it, or build or load it and deploy again."
             command = "orch image ls"
         return Finding("image", f"cannot get its image {image}", cause, advice, command)
-    if status.state == types.TASK_STATE_REJECTED or not status.container.started_at_unix_ms:
+    has_started = status.state != types.TASK_STATE_REJECTED and status.container.started_at_unix_ms
+    if not has_started or status.reason == types.FAILURE_REASON_NOT_LISTENING:
         return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", "")
     if status.state == types.TASK_STATE_COMPLETE:
         summary = "keeps exiting" if is_repeated else "has exited"
         advice = (
-            "Keep the application in the foreground. If it is meant to end, set its restart condition to on-failure."
+            "Keep the application in the foreground. If it is meant to run only once, set its restart condition to "
+            f"on-failure. If it is meant to start again, let it run for at least {duration(defaults.CLEAN_EXIT_MS)}."
         )
         return Finding("crash", summary, cause, advice, _logs_command(service))
     return crash(service, cause, is_repeated=is_repeated)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from orch_manager.releases.completed_work import runs_once
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pauses import with_update_resumed
@@ -23,6 +25,9 @@ from orch_proto.objects_pb2 import JobStatus, Service
 from orch_proto.options_pb2 import EFFECT_MOVES
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import CanaryStage, UpdateState
+
+#: The settings whose change resumes an update that a failure has paused.
+_RETRY_SETTINGS: Final = frozenset({"update", "rollback", "listen_timeout_ms"})
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
@@ -135,7 +140,7 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
         start_update(edited, "update in progress", now_ms, _first_stage(edited, service, is_rollback=is_rollback))
     elif is_paused_by_failure(service):
         # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
-        if new == old or (new.update, new.rollback) != (old.update, old.rollback):
+        if new == old or not _RETRY_SETTINGS.isdisjoint(effects.changes(old, new)):
             edited, _ = with_update_resumed(edited, now_ms)
     elif _outdates_update_status(service, new):
         forget_update(edited)

@@ -16,6 +16,7 @@ from orch_model.services import effects
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_scheduled, is_stopped
 from orch_model.services.pods import is_pod_release
+from orch_model.services.readiness import awaits_ports
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollouts import has_paused_update, is_rolling_forward, set_wait, update_state, was_rolled_back
 from orch_proto.objects_pb2 import (
@@ -214,7 +215,7 @@ def _has_met_condition(task: Task, condition: DependencyCondition.ValueType) -> 
         return task.status.state == task_states.COMPLETE
     # A task with a health check is RUNNING when it is healthy, and STARTING before that.
     if condition == DependencyCondition.DEPENDENCY_CONDITION_STARTED and task.status.container.started_at_unix_ms:
-        return True
+        return not awaits_ports(task)
     return task.status.state == task_states.RUNNING or bool(task.running_since_unix_ms)
 
 

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Final
 
 from orch_manager.state.objects import copy_spec
@@ -51,6 +52,9 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
         return_to_stable(edited)
     elif is_new_task_spec:
         _add_new_revision(edited)
+        edited.rollout.ClearField("listening")
+        if effects.is_same_task_spec(service.previous.spec, spec):  # a manual rollback
+            effects.copy_field(service.previous, edited.rollout, "listening")
     elif _is_rollback_step(old, spec) and is_settled:
         _replace_in_place(edited)
     elif service.HasField("previous") and _is_rollback_step(service.previous.spec, old):
@@ -65,8 +69,10 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
 
 def return_to_stable(service: Service) -> None:
     """Gives up the new revision of an editable service. The caller then restores the spec and `spec_version`."""
+    stable = deepcopy(service.previous)
     _keep_as_previous(service, ROLLOUT_PHASE_SUPERSEDED)
     service.revision = service.stable_revision
+    effects.copy_field(stable, service.rollout, "listening")
 
 
 def forget_previous(service: Service) -> None:
@@ -124,6 +130,7 @@ def _next_number(service: Service) -> int:
 def _keep_as_previous(service: Service, phase: RolloutPhase.ValueType) -> None:
     latest = Revision(number=service.revision, spec_version=service.spec_version, spec=service.spec, phase=phase)
     latest.has_completed = service.has_completed
+    effects.copy_field(service.rollout, latest, "listening")
     service.previous.CopyFrom(latest)
 
 

@@ -20,6 +20,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_standalone, is_stopped
+from orch_model.services.readiness import known_ports
 from orch_model.services.releases import fails_requests, is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollout_status import (
@@ -92,9 +93,24 @@ def record_rollout_status(
     can_become_stable = is_scheduled(service) or desired_tasks(service) != 0
     if status.phase == objects.ROLLOUT_PHASE_SUCCEEDED and can_become_stable:
         edited.stable_revision = service.revision
+    _remember_ports(transaction, service, edited, tasks)
     if edited != service:
         transaction.stage(edited)
     return status.review_at_ms
+
+
+def _remember_ports(reader: StoreReader, service: Service, edited: Service, tasks: Sequence[Task]) -> None:
+    """Stores in `edited` on which ports the latest revision listens, for new tasks in slots that have no history.
+
+    To save writes, that happens only when the phase changes. The exception is a task that has waited in vain for a
+    port, because the remaining slots should not wait for that port too.
+    """
+    has_waited_in_vain = any(task.status.closed_ports and task_states.is_serving(task) for task in tasks)
+    if edited.rollout.phase == service.rollout.phase and not has_waited_in_vain:
+        return
+    known = known_ports(service, reader.find(Task, service_id=service.id))
+    if known is not None:
+        edited.rollout.listening.CopyFrom(known)
 
 
 def _pod_works(transaction: Transaction, service: Service) -> bool:

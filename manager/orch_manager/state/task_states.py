@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from orch_model.services.modes import Slot, is_job, is_scheduled
+from orch_model.services.readiness import has_own_ports, port_wait
 from orch_model.services.standalone_runs import node_pin
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
@@ -221,3 +222,9 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int) -> Task
     set_status(task, NEW, "created", now_ms=now_ms)
     task.status.notice = ""
     return task
+
+
+def set_port_wait(task: Task, service: Service, slot_tasks: Sequence[Task]) -> None:
+    """Tells a new task on which ports it must listen before it is ready, given the earlier tasks of its slot."""
+    if has_own_ports(task) and (wait := port_wait(service, slot_tasks)) is not None:
+        task.port_wait.CopyFrom(wait)

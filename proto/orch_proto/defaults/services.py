@@ -18,6 +18,9 @@ RESTART_MAX_DELAY_MS: Final = _group.add(
 RESTART_BACKOFF_RESET_MS: Final = _group.add(
     "restart backoff reset", 600_000, "ms", "default", "a task that ran for ten minutes is not in a crash loop"
 )
+CLEAN_EXIT_MS: Final = _group.add(
+    "uptime after which exit code 0 is not a crash", 10_000, "ms", "default", "Docker resets its backoff after as long"
+)
 RESTART_BACKOFF_FREE: Final = _group.add(
     "restarts before backoff", 3, "count", "default", "a brief outage must not slow down recovery"
 )
@@ -210,7 +213,19 @@ HEALTH_TIMEOUT_MS: Final = _group.add("timeout", 30_000, "ms", "default", "as in
 HEALTH_RETRIES: Final = _group.add("retries", 3, "count", "default", "as in Docker")
 HEALTH_START_PERIOD_MS: Final = _group.add("start_period", 0, "ms", "default", "as in Docker")
 HEALTH_START_INTERVAL_MS: Final = _group.add(
-    "start_interval", 5_000, "ms", "default", "as in Docker; used within the start period"
+    "start_interval", 5_000, "ms", "default", "as in Docker; the longest time between probes until the first pass"
+)
+START_PROBE_MIN_MS: Final = _group.add(
+    "shortest time between probes of a starting task", 200, "ms", "limit", "later it is a fifth of the task's age"
+)
+LISTEN_TIMEOUT_MS: Final = _group.add(
+    "x-orch.listen_timeout", 60_000, "ms", "default", "Swarm sends traffic to a task before it listens"
+)
+PORT_SCAN_MAX_MS: Final = _group.add(
+    "longest time between looks at a task's listening ports", 300_000, "ms", "limit", "an idle node should stay idle"
+)
+OTHER_LISTENING_PORTS: Final = _group.add(
+    "reported listening ports that are neither routed nor published", 32, "count", "limit", "keeps a status small"
 )
 HEALTH_OUTPUT_BYTES: Final = _group.add("stored output of a probe", 4096, "bytes", "limit", "as in Docker")
 HOOK_TIMEOUT_MS: Final = _group.add(

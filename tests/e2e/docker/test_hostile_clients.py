@@ -72,7 +72,14 @@ BODIES: dict[str, Any] = {
     "/secrets/create": {"Name": "new", "Data": "eA==", "Labels": {"a": "b"}},
 }
 STACK = """
-services: {web: {image: "test:1", stop_grace_period: 0s, ports: ["8080:80"], volumes: ["data:/data"], configs: [text]}}
+services:
+  web:
+    image: test:1
+    command: [httpd, -f]
+    stop_grace_period: 0s
+    ports: ["8080:80"]
+    volumes: ["data:/data"]
+    configs: [text]
 volumes: {data: {}}
 configs: {text: {content: text}}
 """

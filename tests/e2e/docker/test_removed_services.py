@@ -55,7 +55,8 @@ def test_the_port_of_a_removed_service_can_be_taken(
         "rollback": ("service", "rollback", "--detach", "reuse_new"),
         "deploy": ("stack", "deploy", "--detach", "-c", file, "reuse"),
     }
-    run("service", "create", "--detach", "--name=reuse_old", "--stop-grace-period=3s", "--publish", PORT, "test:1")
+    old = ("--name=reuse_old", "--stop-grace-period=3s", "--label=orch.listen_timeout=0")
+    run("service", "create", "--detach", *old, "--publish", PORT, "test:1")
     clean.wait_running("reuse_old", 1)
     run("service", "rm", *(() if is_docker else ("--detach",)), "reuse_old")
     run(*take_port[verb])

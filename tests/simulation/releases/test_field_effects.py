@@ -57,6 +57,7 @@ SAMPLES = {
     "autoscale": ("", "autoscale {min_replicas: 3 max_replicas: 5 cpu_share: 0.5}"),
     "schedule": (JOB + "schedule {cron: '@yearly'}", "schedule {cron: '@monthly'}"),
     "canary": ("", "canary {replicas: 1}"),
+    "listen_timeout_ms": ("", "listen_timeout_ms: 0"),
     "idle_after_ms": (ROUTE, "idle_after_ms: 3600000"),
 }
 NOT_IN_STACKS = {

@@ -81,6 +81,9 @@ class ScriptedPreparer:
     grace_s: float = 5.0
     released: int = 0
     detached: int = 0
+    #: The TCP ports on which the task listens, and how often the controller has asked for them.
+    ports: set[int] = field(default_factory=set)
+    port_scans: int = 0
 
     assigned: TaskDependencies = field(default_factory=TaskDependencies)
     prepared_with: list[TaskDependencies] = field(default_factory=list)
@@ -118,6 +121,11 @@ class ScriptedPreparer:
     def networks(self) -> ScriptedPreparer:
         """It also stands for the networks."""
         return self
+
+    async def listening_ports(self, _pid: int) -> set[int]:
+        """Returns the scripted ports."""
+        self.port_scans += 1
+        return set(self.ports)
 
     def detach(self, _task: objects.Task) -> None:
         """Records the call."""

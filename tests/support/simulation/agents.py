@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -18,6 +19,7 @@ from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
+from orch_model.services.readiness import has_own_ports, target_ports
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentSet, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import (
@@ -29,10 +31,11 @@ from orch_proto.node_pb2 import (
     VolumeListResult,
 )
 from orch_proto.objects_pb2 import EngineDescription, NodeDescription, Task
-from orch_proto.types_pb2 import Platform, Resources, TaskFinding, TaskState, TaskStatus
+from orch_proto.types_pb2 import FAILURE_REASON_NOT_LISTENING, Platform, Resources, TaskFinding, TaskState, TaskStatus
 from orch_proto.version import VERSION
 from orch_rpc.errors import OrchError
 
+NOT_LISTENING = "it does not listen"
 STEPS = (
     TaskState.TASK_STATE_ACCEPTED,
     TaskState.TASK_STATE_PREPARING,
@@ -57,6 +60,9 @@ class Behaviour:
     poll_s: float = 0.5
     #: What every image exposes, such as "80/tcp".
     exposed_ports: tuple[str, ...] = ()
+    #: The ports on which running tasks listen, by the name of their service. Other services listen on their routed and
+    #: published ports.
+    listening_ports: dict[str, tuple[int, ...]] = field(default_factory=dict)
 
 
 @dataclass
@@ -70,6 +76,22 @@ class _Local:
     work: asyncio.Task[None] | None = None
     reported: list[TaskStatusUpdate] = field(default_factory=list)
     pod: PodLink | None = None
+    listening_ports: set[int] = field(default_factory=set)
+    closed_ports: set[int] = field(default_factory=set)
+
+    def scan_ports(self, found: Iterable[int]) -> None:
+        """Notes on which ports the task listens, and which of those that it waits for are closed."""
+        self.listening_ports = set(found) if has_own_ports(self.task) else set()
+        if self.state < task_states.RUNNING and not self.task.spec.container.healthcheck.test:
+            self.closed_ports = set(self.task.port_wait.ports) - self.listening_ports
+
+    def waits_for_ports(self) -> bool:
+        """Returns whether a port is still closed, and there is time left for it to open."""
+        waited_ms = asyncio.get_running_loop().time() * 1000 - self.started_ms
+        return bool(self.closed_ports) and waited_ms < self.task.port_wait.timeout_ms
+
+    def lacks_required_port(self) -> bool:
+        return not self.closed_ports.isdisjoint(self.task.port_wait.required_ports)
 
 
 class SimulatedAgent:
@@ -315,7 +337,6 @@ class SimulatedAgent:
 
     async def _run(self, local: _Local) -> None:
         """Runs the task's state machine."""
-        loop = asyncio.get_running_loop()
         pod = local.pod
         assert pod is not None
         while local.state <= task_states.RUNNING:
@@ -345,21 +366,37 @@ class SimulatedAgent:
             if broken or self._rng.random() < self.behaviour.fail_starting:
                 self._set_status(local, self._rng.choice((task_states.FAILED, task_states.REJECTED)), "did not start")
                 return
-            following = next(step for step in STEPS if step > local.state)
-            if following == task_states.STARTING:
-                self.starts += 1
-                pod.started()
-            if following == task_states.RUNNING:
-                if pod.up(1, pod.release_target):
-                    continue
-                local.started_ms = int(loop.time() * 1000)
-            self._set_status(local, following)
+            await self._take_step(local)
+
+    async def _take_step(self, local: _Local) -> None:
+        """Moves a starting task to its next state, unless it must wait for its sidecars or its ports."""
+        pod = local.pod
+        assert pod is not None
+        following = next(step for step in STEPS if step > local.state)
+        if following == task_states.STARTING:
+            self.starts += 1
+            pod.started()
+        if following == task_states.RUNNING:
+            if pod.up(1, pod.release_target):
+                return
+            local.started_ms = local.started_ms or int(asyncio.get_running_loop().time() * 1000)
+            declared = target_ports(local.task.endpoint.spec).values()
+            local.scan_ports(self.behaviour.listening_ports.get(local.task.service_name, declared))
+            if local.waits_for_ports():
+                await asyncio.sleep(1)
+                return
+            if local.lacks_required_port():
+                self._set_status(local, task_states.FAILED, NOT_LISTENING)
+                return
+        self._set_status(local, following)
 
     def _status(self, local: _Local, message: str) -> TaskStatus:
         now_ms = local.ended_ms or int(asyncio.get_running_loop().time() * 1000)
         status = TaskStatus(state=local.state, timestamp_unix_ms=now_ms, message=message)
         status.container.started_at_unix_ms = local.started_ms
         status.subvolumes.extend(local.task.btrfs_volumes)
+        status.listening_ports.extend(sorted(local.listening_ports))
+        status.closed_ports.extend(sorted(local.closed_ports))
         return status
 
     def _set_status(self, local: _Local, state: TaskState.ValueType, error: str = "") -> None:
@@ -369,6 +406,8 @@ class SimulatedAgent:
             self._end_pod(local, state)
         status = self._status(local, "")
         status.error = error
+        if error == NOT_LISTENING:
+            status.reason = FAILURE_REASON_NOT_LISTENING
         self._pending[local.task.id] = status
         self._news.set()
 

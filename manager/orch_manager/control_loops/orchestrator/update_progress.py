@@ -58,8 +58,8 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
     if has_canary(service):
         return True
     up_ms = task.running_since_unix_ms
-    if not up_ms and task.status.health.state == HealthState.HEALTH_STATE_NONE:
-        # Without a health check, a task can exit before its RUNNING status is ever reported.
+    if not up_ms and task.status.health.state == HealthState.HEALTH_STATE_NONE and not task.status.closed_ports:
+        # With nothing to wait for, a task can exit before its RUNNING status is ever reported.
         up_ms = task.status.container.started_at_unix_ms
     if not up_ms:
         return True  # The task never came up.

@@ -91,6 +91,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     task.stop_first_reason = action.stop_first_reason
     task.target_task_id = action.target_task_id
     task.status.message = action.reason
+    task_states.set_port_wait(task, service, transaction.find(Task, slot=(service.id, action.slot)))
     if action.move:
         task.node_id = action.move.node_id
         task.move.CopyFrom(action.move)

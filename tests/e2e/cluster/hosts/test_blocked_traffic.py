@@ -28,7 +28,7 @@ services:
     ports: ["8080:80", "8081:81", "5353:53/udp"]
     stop_signal: KILL
     deploy: {placement: {constraints: [node.hostname == node-1]}}
-    x-orch: {routes: [{host: web.test, port: 80}]}
+    x-orch: {listen_timeout: 0, routes: [{host: web.test, port: 80}]}
 """
 
 

@@ -245,7 +245,8 @@ def test_the_keys_of_routes_stay_secret_and_move_with_the_state(bare: Playground
     bare.orch("cluster", "init")
     bare.folder, backup = tmp_path, tmp_path / "backup"
     build_test_image(bare, Path(busybox))
-    bare.deploy("shop", "services: {web: {image: test:1, x-orch: {routes: [{host: shop.example.com, port: 80}]}}}")
+    web = "{image: test:1, command: [httpd, -f], x-orch: {routes: [{host: shop.example.com, port: 80}]}}"
+    bare.deploy("shop", f"services: {{web: {web}}}")
 
     def stored_keys() -> set[bytes]:
         bare.orch("backup", "save", str(backup))

@@ -67,6 +67,7 @@ services:
     deploy: {mode: global, restart_policy: {delay: 0s}}
   proxied:
     image: test:1
+    command: [httpd, -f]
     ports: ["8081:80"]
     stop_signal: KILL
     x-orch: {stop_delay: 0s, proxy_protocol: v1}

@@ -29,7 +29,7 @@ BRIEF = """
 services:
   web:
     image: test:1
-    command: [sleep, "1000"]
+    command: [httpd, -f]
     stop_signal: KILL
     ports: ["%d:80"]
     networks: [front, back]

@@ -30,6 +30,7 @@ services:
     image: test:1
     command: ["sh", "-c", 'trap "exit 0" TERM; : {mark} {generation}; while :; do sleep 3600 & wait $!; done']
     ports: ["{port}:8080"]
+    x-orch: {{listen_timeout: 0}}
     deploy:
       replicas: {replicas}
       update_config: {{parallelism: 0, monitor: 1s}}

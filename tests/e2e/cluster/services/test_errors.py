@@ -61,7 +61,7 @@ def test_an_invalid_stack_file_changes_nothing(clean: Playground, text: str, par
 
 def test_a_port_in_use_names_its_owner(clean: Playground) -> None:
     """A port conflict rejects the whole stack, and the error names the port's owner."""
-    clean.deploy("first", BASE + '    init: true\n    ports: ["8095:80"]\n')
+    clean.deploy("first", BASE + '    init: true\n    command: [httpd, -f]\n    ports: ["8095:80"]\n')
     before = all_objects(clean)
     result = clean.deploy("second", BASE + '    init: true\n    ports: ["8095:80"]\n', ok=False)
     assert_one_clear_message(result, "8095", "first_web")

@@ -23,12 +23,14 @@ from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignmentSet, LeaseRequest, ServiceEndpoints
 from orch_proto.node_pb2 import LocalVolume, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Task
-from support.simulation.agents import Behaviour, SimulatedAgent, _Local
+from support.simulation.agents import NOT_LISTENING, Behaviour, SimulatedAgent, _Local
 from support.simulation.cluster import MIB
 from support.simulation.virtual_time import LoopClock
 
-_LIFETIME_S = {"crashes": 0.5, "crashes late": 4, "completes": 1, "fails": 1, "fails late": 12}
+_LIFETIME_S = {"crashes": 0.5, "crashes late": 4, "completes": 1, "fails": 1, "fails late": 12, "ends on purpose": 15}
 _STEP_S, _HEALTHY_AFTER_S = 0.05, 1
+#: A program listens once it would pass a health check, except for these.
+_LISTENS_AFTER_S = {"starts slowly": 20, "never listens": math.inf}
 
 
 class Process(NamedTuple):
@@ -42,6 +44,11 @@ class Process(NamedTuple):
     program: str
     port: int
     password: int
+    listens_at_s: float
+
+    @property
+    def is_listening(self) -> bool:
+        return bool(self.port) and asyncio.get_running_loop().time() >= self.listens_at_s
 
 
 class Backend(NamedTuple):
@@ -227,6 +234,7 @@ class ProgramNode(SimulatedAgent):
             values["PROGRAM"],
             int(values["PORT"]),
             int(secrets[0].spec.data) if secrets else 1,
+            asyncio.get_running_loop().time() + _LISTENS_AFTER_S.get(values["PROGRAM"], _HEALTHY_AFTER_S - _STEP_S),
         )
         facts.started.append(process)
         for mount in container.mounts:
@@ -245,7 +253,7 @@ class ProgramNode(SimulatedAgent):
 
     def _exit(self, local: _Local, process: Process) -> None:
         is_refused = process.role == "migration" and self._facts.schema > process.release
-        if process.program != "completes" or is_refused:
+        if process.program not in ("completes", "ends on purpose") or is_refused:
             self._set_status(local, task_states.FAILED, "exit status 1")
             return
         if process.role == "migration":
@@ -271,22 +279,55 @@ class ProgramNode(SimulatedAgent):
             if lifetime.expired():
                 self._exit(local, process)
                 return
+            if local.lacks_required_port() and not local.waits_for_ports():
+                self._set_status(local, task_states.FAILED, NOT_LISTENING)
+                return
         self._set_status(local, task_states.SHUTDOWN)
 
     async def _serve_until_stopped(self, local: _Local) -> None:
         pod = local.pod
         assert pod is not None
         local.started_ms = int(asyncio.get_running_loop().time() * 1000)
+        self._scan_ports(local)
         self._set_status(local, types.TASK_STATE_STARTING)
         if local.task.spec.container.healthcheck.test:
             await asyncio.sleep(_HEALTHY_AFTER_S)
         pod.up(1, pod.release_target)
-        if await _until(local, lambda: not pod.awaited):
+        if await _until(local, lambda: not pod.awaited) and await self._wait_for_ports(local):
             self._set_status(local, task_states.RUNNING)
+            await self._report_first_port(local)
             await _until(local, lambda: False)
         await pod.wait_for_target_drain()
         await pod.stop_sidecars()
         await asyncio.sleep(_STEP_S)
+
+    def _scan_ports(self, local: _Local) -> None:
+        members = (each for each in self.processes.values() if local.task.id in (each.task_id, each.target_id))
+        local.scan_ports(each.port for each in members if each.is_listening)
+
+    async def _wait_for_ports(self, local: _Local) -> bool:
+        """Waits for the ports of a starting task, and returns whether it is ready then."""
+        self._scan_ports(local)
+        while local.waits_for_ports():
+            if not await _sleep(local, _HEALTHY_AFTER_S):
+                return False
+            self._scan_ports(local)
+        return not local.lacks_required_port()
+
+    async def _report_first_port(self, local: _Local) -> None:
+        """Reports the port of a task that was running before it listened."""
+        if not local.listening_ports and await _sleep(local, _HEALTHY_AFTER_S):
+            self._scan_ports(local)
+            if local.listening_ports:
+                self._set_status(local, task_states.RUNNING)
+
+
+async def _sleep(local: _Local, seconds: float) -> bool:
+    """Sleeps, and returns False if the task has to stop first."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            return await _until(local, lambda: False)
+    return True
 
 
 async def _until(local: _Local, condition: Callable[[], bool]) -> bool:

@@ -148,7 +148,9 @@ class World(Cluster):
 
     def _listener(self, backend: Backend) -> Process | None:
         process = self.processes.get(backend.task_id)
-        return process if process and backend.port in (None, process.port) else None
+        if process is None or backend.port is None:
+            return process
+        return process if process.is_listening and process.port == backend.port else None
 
     async def _visit(self) -> None:
         """Sends requests to the route through the first node that is up. All nodes report what they have counted."""

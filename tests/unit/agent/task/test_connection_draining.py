@@ -13,7 +13,8 @@ import pytest
 from google.protobuf import text_format
 
 from orch_agent.task import connection_draining
-from orch_agent.task.connection_draining import ConnectionDrain, has_clients
+from orch_agent.task.connection_draining import ConnectionDrain
+from orch_agent.task.sockets import has_clients
 from orch_model.services.stop_delay import has_polling_proxy, longest_stop_delay_ms
 from orch_proto import defaults
 from orch_proto import types_pb2 as types

@@ -144,6 +144,7 @@ def test_task_is_killed_after_the_grace_period(tmp_path: Path) -> None:
         harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
         await running_task
         assert runtime.signals == [signal.SIGTERM, signal.SIGKILL]
+        assert harness.reported[-1].outlasted_grace_period
 
     play(scenario)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 from dataclasses import replace
 from functools import partial
 from unittest.mock import AsyncMock, Mock
@@ -105,6 +106,49 @@ def test_a_late_first_probe_does_not_wait_for_the_interval() -> None:
     plan = replace(PLAN, start_period_s=60)
     assert next_probe_in_s(PLAN, HealthView(), 20.0) <= 1.0
     assert next_probe_in_s(plan, probe(HealthView(), passed=False, age_s=0.5, plan=plan), 0.6) == plan.start_interval_s
+
+
+def start(plan: HealthPlan, *, up_at_s: float = math.inf, probe_s: float = 0.0) -> tuple[float, int]:
+    """Probes a container until it is healthy or unhealthy, and returns its uptime and the number of probes."""
+    view, age_s, probes = HealthView(), 0.0, 0
+    while view.state == types.HEALTH_STATE_STARTING:
+        age_s += next_probe_in_s(plan, view, age_s)
+        view = after_probe(plan, view, passed=age_s >= up_at_s, output="", age_s=age_s, duration_s=probe_s)
+        age_s += probe_s
+        probes += 1
+    return age_s, probes
+
+
+@pytest.mark.parametrize("up_at_s", [0.1, 2, 10, 50])
+def test_a_task_is_found_healthy_soon_after_it_is_up(up_at_s: float) -> None:
+    """With the default timing, probing adds at most a fifth to a task's start. A container keeps Docker's timing."""
+    assert start(replace(PLAN, gates_traffic=True), up_at_s=up_at_s)[0] <= up_at_s * 1.2 + 0.2
+    assert start(PLAN, up_at_s=up_at_s)[0] in (0.5, 30.5, 60.5)
+
+
+def test_a_broken_task_fails_after_about_a_minute() -> None:
+    """The extra probes are few, and do not put off the failure of a task that never passes."""
+    failed_at_s, probes = start(replace(PLAN, gates_traffic=True))
+    assert 60 < failed_at_s < 66
+    assert probes < 35
+
+
+@given(
+    interval_s=st.sampled_from([0.1, 1, 7, 30]),
+    start_interval_s=st.sampled_from([0.2, 5, 60]),
+    start_period_s=st.sampled_from([0, 3, 61]),
+    retries=st.integers(1, 4),
+    probe_s=st.sampled_from([0, 0.05, 30]),
+)
+def test_frequent_probes_never_fail_a_task_earlier(
+    interval_s: float, start_interval_s: float, start_period_s: float, retries: int, probe_s: float
+) -> None:
+    """A slow starter has at least the time that it would have with one probe in each interval."""
+    plan = HealthPlan(("true",), interval_s, 30, retries, start_period_s, start_interval_s)
+    failed_at_s, _ = start(replace(plan, gates_traffic=True), probe_s=probe_s)
+    assert failed_at_s >= interval_s
+    # When the first probe after the start period begins depends on how long the earlier ones have taken.
+    assert failed_at_s + (probe_s if start_period_s else 0) + 1e-6 >= start(plan, probe_s=probe_s)[0]
 
 
 @pytest.mark.parametrize(

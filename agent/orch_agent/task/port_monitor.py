@@ -1,0 +1,108 @@
+"""Finds out on which TCP ports a task listens, and waits for those that it needs in order to be ready.
+
+The kernel has no notification for a new listening socket, so the node polls: often while the task is young, and then
+less and less. A status is reported only if the ports have changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from orch_agent.errors import TaskFailure
+from orch_agent.task.context import TaskContext
+from orch_agent.task.health import next_look_in_s
+from orch_agent.task.status import StatusTracker
+from orch_model.services.readiness import describe_ports, has_own_ports, target_ports
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Task
+from orch_support.units import format_duration_ms
+
+#: The range from which Linux picks a port for a program that asks for any (net.ipv4.ip_local_port_range). The next task
+#: of the service would get a different one.
+_EPHEMERAL: Final = range(32768, 61000)
+#: The longest time between two scans while a task waits for its ports.
+_WAITING_SCAN_S: Final = 1.0
+
+
+class PortMonitor:
+    """Monitors the listening ports of one task.
+
+    Args:
+        task: returns the latest version of the task.
+        tracker: keeps and reports the task's status.
+        context: the node's components that all task controllers share.
+    """
+
+    def __init__(self, task: Callable[[], Task], tracker: StatusTracker, context: TaskContext) -> None:
+        self._task = task
+        self._tracker = tracker
+        self._context = context
+
+    async def run(self) -> None:
+        """Keeps the listening ports in the status of a running task up to date, until it is cancelled."""
+        if not has_own_ports(self._task()):
+            return
+        # After an agent restart, the task is old, and its next regular scan may be minutes away.
+        delay_s = next_look_in_s(0)
+        while True:
+            await asyncio.sleep(delay_s)
+            if self._tracker.status.state == types.TASK_STATE_RUNNING:
+                await self.scan()
+            delay_s = min(next_look_in_s(self._tracker.age_s()), defaults.PORT_SCAN_MAX_MS / 1000)
+
+    async def wait_until_listening(self) -> TaskFailure | None:
+        """Waits until the task listens on the ports in its `port_wait`, or until the timeout.
+
+        The ports that are still closed are kept in the task's status.
+
+        Returns:
+            The failure that ends the task if a required port is still closed, and otherwise None.
+        """
+        wait = self._task().port_wait
+        tracker = self._tracker
+        began_s = tracker.age_s() - tracker.frozen_s()
+        waited_s = 0.0
+        while waited_s < wait.timeout_ms / 1000:
+            await asyncio.sleep(min(next_look_in_s(waited_s), _WAITING_SCAN_S))
+            waited_s = tracker.age_s() - tracker.frozen_s() - began_s
+            await self.scan()
+            closed = sorted(set(wait.ports).difference(tracker.status.listening_ports))
+            tracker.status.closed_ports[:] = closed
+            if not closed:
+                return None
+            message = f"starting: waiting for it to listen on {describe_ports(closed)}"
+            if not tracker.status.message.startswith(message):
+                tracker.set_message(message, tracker.notice(), is_warning=True)
+                tracker.report()
+        if missing := [port for port in tracker.status.closed_ports if port in wait.required_ports]:
+            return TaskFailure(
+                f"it does not listen on {describe_ports(missing)} after {format_duration_ms(wait.timeout_ms)}; check "
+                "the port and that it binds to 0.0.0.0, or raise x-orch.listen_timeout",
+                types.FAILURE_REASON_NOT_LISTENING,
+            )
+        return None
+
+    async def scan(self) -> None:
+        """Reads the task's listening ports into its status, and reports a change if the task is running."""
+        if not has_own_ports(self._task()):
+            return
+        try:
+            found = await self._context.preparer.networks.listening_ports(self._tracker.status.container.pid)
+        except OSError:
+            return  # The container has just exited, or the node is short of resources. What is known still stands.
+        task = self._task()
+        expected = found & {*target_ports(task.endpoint.spec).values(), *task.port_wait.ports}
+        others = sorted(port for port in found - expected if port not in _EPHEMERAL)
+        ports = sorted([*expected, *others[: defaults.OTHER_LISTENING_PORTS]][: defaults.SERVICE_PORTS])
+        status = self._tracker.status
+        # A server closes its ports when it is told to stop. The leader needs to know those that it has served.
+        is_stopping = task.desired_state > types.TASK_STATE_RUNNING
+        if ports == list(status.listening_ports) or is_stopping:
+            return
+        status.listening_ports[:] = ports
+        if status.state == types.TASK_STATE_RUNNING:
+            self._context.records.try_write_status(task.id, status)
+            self._tracker.report()

@@ -1,0 +1,160 @@
+"""A task's status says on which TCP ports the task listens, and a task without a health check waits for them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from google.protobuf import text_format
+
+from orch_agent.runtime import ContainerView
+from orch_agent.task.health import HealthPlan
+from orch_agent.task.sockets import listening_ports
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_support.clock import now_unix_ms
+from support.agent.scripted import ScriptedPreparer, ScriptedRuntime, TaskHarness, make_harness, play
+
+
+@pytest.fixture(autouse=True)
+def quick_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the node look at a young task's ports every millisecond."""
+    monkeypatch.setattr(defaults, "START_PROBE_MIN_MS", 1)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():  # noqa: ASYNC110 -- the controller has no event to wait for
+        await asyncio.sleep(0.001)
+
+
+async def scans(harness: TaskHarness, count: int = 3) -> None:
+    """Waits until the node has looked at the task's ports a few more times."""
+    goal = harness.preparer.port_scans + count
+    await until(lambda: harness.preparer.port_scans >= goal)
+
+
+def test_only_ports_that_others_can_reach_are_found() -> None:
+    """The kernel's tables yield a port bound to all addresses, but no loopback port and no client's port."""
+    with (
+        socket.create_server(("", 0)) as public,
+        socket.create_server(("127.0.0.1", 0)) as private,
+        socket.create_connection(("127.0.0.1", public.getsockname()[1])) as client,
+    ):
+        public_port, private_port, client_port = (each.getsockname()[1] for each in (public, private, client))
+        assert listening_ports(os.getpid()) & {public_port, private_port, client_port} == {public_port}
+
+
+def test_a_port_that_opens_later_is_reported_once(tmp_path: Path) -> None:
+    """A new port causes one report. Ephemeral ports cause none, unless a route leads to them."""
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path)
+        harness.controller.task.endpoint.spec.routes.add(port=50051)
+        running = asyncio.create_task(harness.controller.run())
+        await scans(harness)
+        before = len(harness.reported)
+        for ephemeral in (40000, 40001, 40002):
+            harness.preparer.ports = {8080, 50051, ephemeral}
+            await scans(harness)
+        assert [list(status.listening_ports) for status in harness.reported[before:]] == [[8080, 50051]]
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
+
+
+def test_a_task_that_becomes_healthy_reports_its_ports_with_that(tmp_path: Path) -> None:
+    """The leader knows the ports of a task with a health check as soon as the task is running."""
+
+    async def scenario() -> None:
+        preparer = ScriptedPreparer(health=HealthPlan(("check",), 0.001, 1, 3, 0, 0.001), ports={80})
+        harness = make_harness(tmp_path, runtime=ScriptedRuntime(probes=[0]), preparer=preparer)
+        running = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        assert harness.reported[harness.states.index("RUNNING")].listening_ports == [80]
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
+
+
+def test_the_ports_of_an_adopted_task_are_reported_at_once(tmp_path: Path) -> None:
+    """A task that an earlier release started long ago does not wait minutes for its first scan."""
+
+    async def scenario() -> None:
+        harness = make_harness(
+            tmp_path,
+            preparer=ScriptedPreparer(ports={80}),
+            recorded=types.TaskStatus(state=types.TASK_STATE_RUNNING),
+            existing=ContainerView("t1", 4711, now_unix_ms() - 86_400_000, None),
+        )
+        running = asyncio.create_task(harness.controller.run())
+        await until(lambda: harness.reported and harness.reported[-1].listening_ports == [80])
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("fields", ['spec {container {namespaces {network: "host"}}}', "job_iteration: 1"])
+def test_some_tasks_report_no_ports(tmp_path: Path, fields: str) -> None:
+    """The ports on the host's network may be any process's, and a job takes no traffic."""
+
+    async def scenario() -> None:
+        preparer = ScriptedPreparer(health=HealthPlan(("check",), 0.001, 1, 3, 0, 0.001), ports={22})
+        harness = make_harness(tmp_path / "tasks", runtime=ScriptedRuntime(probes=[0]), preparer=preparer)
+        text_format.Merge(fields, harness.controller.task)
+        running = asyncio.create_task(harness.controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        harness.runtime.end(0)
+        await running
+        assert not preparer.port_scans
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_a_task_starts_until_it_listens(tmp_path: Path, *, is_adopted: bool) -> None:
+    """Its status names the ports that are still closed. The wait continues after an agent restart."""
+
+    async def scenario() -> None:
+        harness = make_harness(
+            tmp_path,
+            preparer=ScriptedPreparer(ports={80}),
+            recorded=types.TaskStatus(state=types.TASK_STATE_STARTING) if is_adopted else None,
+            existing=ContainerView("t1", 4711, now_unix_ms(), None) if is_adopted else None,
+        )
+        text_format.Merge("port_wait {ports: [80, 50051] timeout_ms: 3600000}", harness.controller.task)
+        running = asyncio.create_task(harness.controller.run())
+        await scans(harness)
+        assert harness.states[-1] == "STARTING"
+        assert harness.reported[-1].notice == "starting: waiting for it to listen on port 50051"
+        harness.preparer.ports.add(50051)
+        await harness.until(types.TASK_STATE_RUNNING)
+        status = harness.reported[-1]
+        assert (status.listening_ports, status.closed_ports, status.notice) == ([80, 50051], [], "")
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("required", "state"), [(80, types.TASK_STATE_RUNNING), (81, types.TASK_STATE_FAILED)])
+def test_only_a_required_port_fails_a_task(tmp_path: Path, required: int, state: types.TaskState.ValueType) -> None:
+    """Either way, the status says which port was still closed at the timeout."""
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path, preparer=ScriptedPreparer(ports={80}))
+        fields = f"port_wait {{ports: [80, 81] required_ports: {required} timeout_ms: 5}}"
+        text_format.Merge(fields, harness.controller.task)
+        running = asyncio.create_task(harness.controller.run())
+        await harness.until(state)
+        assert (harness.reported[-1].state, harness.reported[-1].closed_ports) == (state, [81])
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
