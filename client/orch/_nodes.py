@@ -8,11 +8,10 @@ from contextlib import aclosing
 from typing import Literal
 
 from orch._cluster import ClusterHandle
-from orch._convergence.goals import DrainGoal, moving_services
-from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
+from orch._convergence.wait import WAIT_TIMEOUT_S, Progress, follow_progress, require_converged
 from orch._images.transfer import OnProgress
 from orch._node_calls import ask_nodes
-from orch._objects import Objects, WriteResult, of_services, repeat_if_out_of_date
+from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._usage import Usage, read_usage
 from orch._volume_transfers import results
 from orch_model.status.examination import Examination
@@ -23,12 +22,13 @@ from orch_proto.control_pb2 import (
     NodeResponse,
     PlanStackResponse,
     RemoveRequest,
+    ServiceStatusRequest,
     Spec,
     UpdateRequest,
     VolumeTransfer,
 )
 from orch_proto.node_pb2 import NodeCall, TransferredVolume, UsageCall
-from orch_proto.objects_pb2 import Network, Node, Task
+from orch_proto.objects_pb2 import Network, Node
 from orch_rpc.errors import FailedPrecondition, Unavailable, rpc_errors
 from orch_rpc.examination import examine
 from orch_support.clock import now_unix_ms
@@ -172,7 +172,7 @@ class Nodes(Objects[Node]):
     async def follow_drain(self, *nodes: str | Node, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields the progress of the services that are leaving drained nodes. The last value has the `Outcome`.
 
-        A drain has converged when the tasks on the nodes have exited, and their replacements are running elsewhere.
+        A drain has converged when the tasks on the nodes have exited, and their replacements are healthy.
 
         Args:
             *nodes: names, IDs or `Node` objects, such as the `WriteResult.value` of `drain`.
@@ -182,22 +182,12 @@ class Nodes(Objects[Node]):
             FailedPrecondition: a node is not being drained.
         """
         since_unix_ms = now_unix_ms()
-        stored = Objects(self._connection, Task)
         found = [await self.get(each) if isinstance(each, str) else each for each in nodes]
         subject = ", ".join(node.description.hostname for node in found)
-        node_ids = [node.id for node in found]
         if any(node.spec.availability != specs.NODE_AVAILABILITY_DRAIN for node in found):
             raise FailedPrecondition(f"cannot wait for the drain of {subject}", "it has not been started")
-        tasks: dict[str, list[Task]] = {}
-        if on_nodes := await stored.list(brief=True, node=node_ids):
-            for task in await stored.list(*of_services({task.service_id for task in on_nodes}), brief=True):
-                tasks.setdefault(task.service_id, []).append(task)
-        if not (moving := moving_services(on_nodes, tasks)):
-            yield Progress((), outcome=Outcome.CONVERGED)
-            return
-        goal = DrainGoal(node_ids, moving, since_unix_ms)
-        filters = of_services(moving)
-        updates = follow_progress(self._connection, f"the drain of {subject}", filters, goal, timeout_s=timeout_s)
+        request = ServiceStatusRequest(since_unix_ms=since_unix_ms, drained_node_ids=[node.id for node in found])
+        updates = follow_progress(self._connection, f"the drain of {subject}", request, timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:
                 yield progress

@@ -11,15 +11,11 @@ from typing import Final, Literal
 
 from orch._blocked_traffic import find_blocked_traffic
 from orch._connection.notices import Notice
-from orch._connection.reconnect import retrying
-from orch._convergence.goals import Goal, RebalanceGoal, ScaleGoal
-from orch._convergence.pods import pod_members
 from orch._convergence.progress import ServiceConvergence
 from orch._convergence.removal import NAMES_AND_PORTS_TIMEOUT_S, require_removed, wait_for_names_and_ports
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._local_logins import local_logins
-from orch._objects import Objects, WriteResult, as_filters, of_services, repeat_if_out_of_date
-from orch_model.labels import NAMESPACE_LABEL
+from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
 from orch_proto.control_pb2 import (
     CreateRequest,
     Filter,
@@ -30,6 +26,7 @@ from orch_proto.control_pb2 import (
     ScaleServicesRequest,
     ScaleServicesResponse,
     ServiceScale,
+    ServiceStatusRequest,
     Spec,
     TaskCounts,
     UpdateRequest,
@@ -208,9 +205,12 @@ class Services(Objects[Service]):
 
         The outcome is `Outcome.FAILED` if a move is abandoned.
         """
-        goal = RebalanceGoal(plan.moves, now_unix_ms())
-        filters = of_services({move.service_name for move in plan.moves})
-        return follow_progress(self._connection, "the rebalance", filters, goal, timeout_s=timeout_s)
+        request = ServiceStatusRequest(
+            since_unix_ms=now_unix_ms(),
+            services={move.service_name for move in plan.moves},
+            moved_task_ids=[move.task_id for move in plan.moves],
+        )
+        return follow_progress(self._connection, "the rebalance", request, timeout_s=timeout_s)
 
     async def plan(
         self, reference: str, action: Literal["restart", "rollback", "resume", "promote", "run"], *, force: bool = False
@@ -329,10 +329,9 @@ class Services(Objects[Service]):
 
     def follow_removal(self, *services: Service, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields the progress of the services that `remove` has returned, until they and their tasks are gone."""
-        identifiers = [service.id for service in services]
-        goal = Goal((), now_unix_ms(), identifiers)
+        request = ServiceStatusRequest(since_unix_ms=now_unix_ms(), removed_ids=[service.id for service in services])
         subject = ", ".join(map(_name, services))
-        return follow_progress(self._connection, subject, as_filters(service=identifiers), goal, timeout_s=timeout_s)
+        return follow_progress(self._connection, subject, request, timeout_s=timeout_s)
 
     async def wait(
         self,
@@ -365,13 +364,8 @@ class Services(Objects[Service]):
             raise NotFound(f"cannot wait for {', '.join(removed)}", "it is being removed")
         names = set(map(_name, found))
         subject = ", ".join(sorted(names))
-        if stacks := {each.spec.annotations.labels.get(NAMESPACE_LABEL, "") for each in found} - {""}:
-            listed = await retrying(self._connection, lambda: self.list(brief=True, stack=stacks), f"watch {subject}")
-            found += pod_members(names, listed)
-            names.update(map(_name, found))
-        filters = of_services(names.union(each.id for each in found))
-        goal = ScaleGoal(names, since_unix_ms) if scaling else Goal(names, since_unix_ms)
-        updates = follow_progress(self._connection, subject, filters, goal, timeout_s=timeout_s)
+        request = ServiceStatusRequest(since_unix_ms=since_unix_ms, services=names, scaling=scaling)
+        updates = follow_progress(self._connection, subject, request, timeout_s=timeout_s)
         async with aclosing(updates):
             async for progress in updates:
                 is_done = rolling_back and progress.outcome is Outcome.ROLLED_BACK and not _is_paused(progress)

@@ -14,7 +14,6 @@ from typing import Final, Literal
 
 from orch._connection.notices import Notice
 from orch._convergence.atomic import POLL_S, atomic_of, follow_atomic
-from orch._convergence.goals import Goal
 from orch._convergence.removal import (
     NAMES_AND_PORTS_TIMEOUT_S,
     require_removed,
@@ -41,7 +40,7 @@ from orch._deployments import (
 from orch._images.handle import Images
 from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import TransferProgress
-from orch._objects import Objects, as_filters
+from orch._objects import Objects
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_apply import (
     apply_confirmed,
@@ -69,6 +68,7 @@ from orch_proto.control_pb2 import (
     ObjectChange,
     PlanStackResponse,
     RemoveStackRequest,
+    ServiceStatusRequest,
     SetStackStoppedRequest,
     StackRollback,
     StackVolume,
@@ -319,12 +319,13 @@ class Stacks(Objects[Stack]):
             stack = latest_deployment(await self.get(stack))
         removed = (change for change in stack.changes if change.change == CHANGE_KIND_REMOVE)
         pruned = [change.id for change in removed if change.kind == OBJECT_KIND_SERVICE]
-        goal = Goal(stack.services, stack.started_at_unix_ms, pruned)
-        filters = as_filters(stack=[stack.id, stack.name])
+        request = ServiceStatusRequest(
+            since_unix_ms=stack.started_at_unix_ms, services=stack.services, removed_ids=pruned
+        )
         subject = f"the stack {stack.name}"
 
         def follow(limit_s: float) -> AsyncGenerator[Progress]:
-            return follow_progress(self._connection, subject, filters, goal, timeout_s=limit_s)
+            return follow_progress(self._connection, subject, request, timeout_s=limit_s)
 
         if stack.is_atomic:
             updates = follow_atomic(follow, partial(self.get, stack.id), stack.release, timeout_s)
@@ -453,9 +454,8 @@ class Stacks(Objects[Stack]):
 
         The last value has the `Outcome`, as in `wait`.
         """
-        goal = Goal(change.services, change.started_at_unix_ms)
-        filters = as_filters(stack=[change.id, change.name])
-        return follow_progress(self._connection, f"the stack {change.name}", filters, goal, timeout_s=timeout_s)
+        request = ServiceStatusRequest(since_unix_ms=change.started_at_unix_ms, services=change.services)
+        return follow_progress(self._connection, f"the stack {change.name}", request, timeout_s=timeout_s)
 
     async def _set_stopped(self, request: SetStackStoppedRequest, *, wait: bool) -> StackStateChange:
         started_at_unix_ms = now_unix_ms()
@@ -530,9 +530,8 @@ class Stacks(Objects[Stack]):
     ) -> AsyncGenerator[Progress]:
         """Yields the progress of a removed stack's services, until they and the stack are gone."""
         deadline_s = time.monotonic() + timeout_s
-        goal = Goal((), now_unix_ms(), [removal.id])
-        filters = as_filters(stack=[removal.id, removal.name])
-        updates = follow_progress(self._connection, f"the stack {removal.name}", filters, goal, timeout_s=timeout_s)
+        request = ServiceStatusRequest(since_unix_ms=now_unix_ms(), removed_ids=[removal.id])
+        updates = follow_progress(self._connection, f"the stack {removal.name}", request, timeout_s=timeout_s)
         stack = ObjectChange(kind=OBJECT_KIND_STACK, id=removal.id, name=removal.name)
         async with aclosing(updates):
             async for progress in updates:

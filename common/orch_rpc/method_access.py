@@ -181,6 +181,7 @@ _ROWS: Final = (
     _write("Control/RemoveDnsZone", Callers.ADMINS, "remove [zone {0.name}]", _LEADER),
     _write("Control/SetExternalAccount", Callers.ADMINS, "set the external account at the CA", _LEADER),
     _read("Control/Watch", Callers.READERS, "watch for changes", _HERE, Scope.FILTERED, teams_on_worker=True),
+    _read("Control/WatchServiceStatus", Callers.READERS, "wait for services", _HERE, Scope.FILTERED),
     _read("Control/Events", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
     _read("Control/ObjectEvents", Callers.READERS, "read the events", _HERE, Scope.FILTERED),
     _read("Control/AuditLog", Callers.ADMINS, "read the audit log", _HERE, retried=True),

@@ -89,3 +89,8 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     parts = filter(None, re.split(r"(\d+)", text))
     # Numbers and words get tuples of one shape, because Python cannot compare them directly. Numbers come first.
     return tuple((0, int(part), "") if is_decimal(part) else (1, 0, part) for part in parts)
+
+
+def one_or_count(names: Sequence[str], noun: str) -> str:
+    """Returns the name if there is exactly one, and otherwise a count such as "3 tasks"."""
+    return names[0] if len(names) == 1 else counted(len(names), noun)

@@ -2240,6 +2240,319 @@ class WatchEvent(_message.Message):
 Global___WatchEvent: _TypeAlias = WatchEvent  # noqa: Y015
 
 @_typing.final
+class ServiceStatusRequest(_message.Message):
+    """Describes the change that a client waits for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    REMOVED_IDS_FIELD_NUMBER: _builtins.int
+    SCALING_FIELD_NUMBER: _builtins.int
+    MOVED_TASK_IDS_FIELD_NUMBER: _builtins.int
+    DRAINED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    since_unix_ms: _builtins.int
+    """When the change began. Earlier crashes and rollbacks are not reported. A time in the future counts as now."""
+    scaling: _builtins.bool
+    """The services must only reach their replica counts, even if an update is paused or waits for a dependency."""
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The full names of the services that must converge. The other members of their pods are included."""
+
+    @_builtins.property
+    def removed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IDs of the services or stacks that must disappear."""
+
+    @_builtins.property
+    def moved_task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a rebalance: the tasks of `services` that must move."""
+
+    @_builtins.property
+    def drained_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a drain, in place of `services`: the nodes whose tasks must be replaced."""
+
+    def __init__(
+        self,
+        *,
+        since_unix_ms: _builtins.int = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        removed_ids: _abc.Iterable[_builtins.str] | None = ...,
+        scaling: _builtins.bool = ...,
+        moved_task_ids: _abc.Iterable[_builtins.str] | None = ...,
+        drained_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drained_node_ids", b"drained_node_ids", "moved_task_ids", b"moved_task_ids", "removed_ids", b"removed_ids", "scaling", b"scaling", "services", b"services", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceStatusRequest: _TypeAlias = ServiceStatusRequest  # noqa: Y015
+
+@_typing.final
+class ServiceStatus(_message.Message):
+    """How one service is doing after a change. Managers compute it on request, and never store it.
+    The Python client's ServiceProgress and ServiceConvergence document the fields and states for users.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ServiceStatus._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STATE_UNSPECIFIED: ServiceStatus._State.ValueType  # 0
+        STATE_CONVERGED: ServiceStatus._State.ValueType  # 1
+        STATE_WORKING: ServiceStatus._State.ValueType  # 2
+        STATE_WAITING: ServiceStatus._State.ValueType  # 3
+        """for a dependency"""
+        STATE_AWAITS_PROMOTION: ServiceStatus._State.ValueType  # 4
+        """of its own canaries, or of those of a dependency"""
+        STATE_BLOCKED: ServiceStatus._State.ValueType  # 5
+        """by a dependency or a member of its pod that cannot make progress"""
+        STATE_UNPLACED: ServiceStatus._State.ValueType  # 6
+        STATE_UNREACHABLE: ServiceStatus._State.ValueType  # 7
+        STATE_ROLLING_BACK: ServiceStatus._State.ValueType  # 8
+        STATE_PAUSED: ServiceStatus._State.ValueType  # 9
+        STATE_ROLLED_BACK: ServiceStatus._State.ValueType  # 10
+        STATE_FAILED: ServiceStatus._State.ValueType  # 11
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STATE_UNSPECIFIED: ServiceStatus.State.ValueType  # 0
+    STATE_CONVERGED: ServiceStatus.State.ValueType  # 1
+    STATE_WORKING: ServiceStatus.State.ValueType  # 2
+    STATE_WAITING: ServiceStatus.State.ValueType  # 3
+    """for a dependency"""
+    STATE_AWAITS_PROMOTION: ServiceStatus.State.ValueType  # 4
+    """of its own canaries, or of those of a dependency"""
+    STATE_BLOCKED: ServiceStatus.State.ValueType  # 5
+    """by a dependency or a member of its pod that cannot make progress"""
+    STATE_UNPLACED: ServiceStatus.State.ValueType  # 6
+    STATE_UNREACHABLE: ServiceStatus.State.ValueType  # 7
+    STATE_ROLLING_BACK: ServiceStatus.State.ValueType  # 8
+    STATE_PAUSED: ServiceStatus.State.ValueType  # 9
+    STATE_ROLLED_BACK: ServiceStatus.State.ValueType  # 10
+    STATE_FAILED: ServiceStatus.State.ValueType  # 11
+
+    @_typing.final
+    class SlotsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    FAILING_TASK_ID_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    DESIRED_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    OUTDATED_FIELD_NUMBER: _builtins.int
+    STOPPING_FIELD_NUMBER: _builtins.int
+    COMPLETED_FIELD_NUMBER: _builtins.int
+    CANARIES_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    CRASHES_FIELD_NUMBER: _builtins.int
+    LAST_CRASH_FIELD_NUMBER: _builtins.int
+    CRASHED_TASK_ID_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    PREPARING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    PREPARING_IMAGES_FIELD_NUMBER: _builtins.int
+    IS_UNFINISHED_FIELD_NUMBER: _builtins.int
+    IS_IDLE_FIELD_NUMBER: _builtins.int
+    IS_SCHEDULED_FIELD_NUMBER: _builtins.int
+    IS_SKIPPED_FIELD_NUMBER: _builtins.int
+    IS_STOPPED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    state: Global___ServiceStatus.State.ValueType
+    """Where the service stands in the awaited change."""
+    phase: _objects_pb2.RolloutPhase.ValueType
+    """The phase of the service's latest rollout, which need not be the awaited change."""
+    reason: _builtins.str
+    """Why the service has not converged."""
+    failing_task_id: _builtins.str
+    """The failed task that `reason` refers to, and that task's error, which `reason` may quote."""
+    error: _builtins.str
+    desired: _builtins.int
+    running: _builtins.int
+    """The running tasks on reachable nodes. Those that are neither outdated nor stopping have the latest revision."""
+    outdated: _builtins.int
+    stopping: _builtins.int
+    completed: _builtins.int
+    """For a job: the completed tasks of its current run."""
+    canaries: _builtins.int
+    """At the canary stage of an update: the running canaries."""
+    restarts: _builtins.int
+    """The consecutive failures that preceded the tasks that were created since the change began."""
+    crashes: _builtins.int
+    """The tasks that have crashed since the change began, and the last of them."""
+    last_crash: _builtins.str
+    crashed_task_id: _builtins.str
+    is_unfinished: _builtins.bool
+    """A one-shot task was still running at the end of its monitor period."""
+    is_idle: _builtins.bool
+    is_scheduled: _builtins.bool
+    is_skipped: _builtins.bool
+    is_stopped: _builtins.bool
+    @_builtins.property
+    def slots(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """How many slots of the latest revision are in each class, such as "healthy" or "crash-looping". Empty for a job."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the user should know about the change, even if it succeeds."""
+
+    @_builtins.property
+    def endpoint(self) -> _types_pb2.Endpoint: ...
+    @_builtins.property
+    def preparing_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Some of the nodes on which tasks are being prepared, and the images that those tasks need. The progress of a
+        download is not stored, so clients ask these nodes for it.
+        """
+
+    @_builtins.property
+    def preparing_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        state: Global___ServiceStatus.State.ValueType = ...,
+        phase: _objects_pb2.RolloutPhase.ValueType = ...,
+        reason: _builtins.str = ...,
+        failing_task_id: _builtins.str = ...,
+        error: _builtins.str = ...,
+        desired: _builtins.int = ...,
+        running: _builtins.int = ...,
+        outdated: _builtins.int = ...,
+        stopping: _builtins.int = ...,
+        completed: _builtins.int | None = ...,
+        canaries: _builtins.int | None = ...,
+        slots: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        restarts: _builtins.int = ...,
+        crashes: _builtins.int = ...,
+        last_crash: _builtins.str = ...,
+        crashed_task_id: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        endpoint: _types_pb2.Endpoint | None = ...,
+        preparing_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        preparing_images: _abc.Iterable[_builtins.str] | None = ...,
+        is_unfinished: _builtins.bool = ...,
+        is_idle: _builtins.bool = ...,
+        is_scheduled: _builtins.bool = ...,
+        is_skipped: _builtins.bool = ...,
+        is_stopped: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "canaries", b"canaries", "completed", b"completed", "endpoint", b"endpoint"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "canaries", b"canaries", "completed", b"completed", "crashed_task_id", b"crashed_task_id", "crashes", b"crashes", "desired", b"desired", "endpoint", b"endpoint", "error", b"error", "failing_task_id", b"failing_task_id", "is_idle", b"is_idle", "is_scheduled", b"is_scheduled", "is_skipped", b"is_skipped", "is_stopped", b"is_stopped", "is_unfinished", b"is_unfinished", "last_crash", b"last_crash", "name", b"name", "outdated", b"outdated", "phase", b"phase", "preparing_images", b"preparing_images", "preparing_node_ids", b"preparing_node_ids", "reason", b"reason", "restarts", b"restarts", "running", b"running", "slots", b"slots", "state", b"state", "stopping", b"stopping", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__canaries: _TypeAlias = _typing.Literal["canaries"]  # noqa: Y015
+    _WhichOneofArgType__canaries: _TypeAlias = _typing.Literal["_canaries", b"_canaries"]  # noqa: Y015
+    _WhichOneofReturnType__completed: _TypeAlias = _typing.Literal["completed"]  # noqa: Y015
+    _WhichOneofArgType__completed: _TypeAlias = _typing.Literal["_completed", b"_completed"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__canaries) -> _WhichOneofReturnType__canaries | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__completed) -> _WhichOneofReturnType__completed | None: ...
+
+Global___ServiceStatus: _TypeAlias = ServiceStatus  # noqa: Y015
+
+@_typing.final
+class ServiceStatusReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Outcome:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ServiceStatusReport._Outcome.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        OUTCOME_UNSPECIFIED: ServiceStatusReport._Outcome.ValueType  # 0
+        """the change is still in progress"""
+        OUTCOME_CONVERGED: ServiceStatusReport._Outcome.ValueType  # 1
+        OUTCOME_FAILED: ServiceStatusReport._Outcome.ValueType  # 2
+        OUTCOME_ROLLED_BACK: ServiceStatusReport._Outcome.ValueType  # 3
+        """or paused"""
+        OUTCOME_UNPLACEABLE: ServiceStatusReport._Outcome.ValueType  # 4
+        OUTCOME_UNREACHABLE: ServiceStatusReport._Outcome.ValueType  # 5
+
+    class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
+    OUTCOME_UNSPECIFIED: ServiceStatusReport.Outcome.ValueType  # 0
+    """the change is still in progress"""
+    OUTCOME_CONVERGED: ServiceStatusReport.Outcome.ValueType  # 1
+    OUTCOME_FAILED: ServiceStatusReport.Outcome.ValueType  # 2
+    OUTCOME_ROLLED_BACK: ServiceStatusReport.Outcome.ValueType  # 3
+    """or paused"""
+    OUTCOME_UNPLACEABLE: ServiceStatusReport.Outcome.ValueType  # 4
+    OUTCOME_UNREACHABLE: ServiceStatusReport.Outcome.ValueType  # 5
+
+    @_typing.final
+    class UnconfirmedStop(_message.Message):
+        """A task that was told to stop, but cannot confirm that it has, because its node is down."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NODE_NAME_FIELD_NUMBER: _builtins.int
+        TASK_NAME_FIELD_NUMBER: _builtins.int
+        node_name: _builtins.str
+        task_name: _builtins.str
+        def __init__(
+            self,
+            *,
+            node_name: _builtins.str = ...,
+            task_name: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["node_name", b"node_name", "task_name", b"task_name"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_STOPS_FIELD_NUMBER: _builtins.int
+    outcome: Global___ServiceStatusReport.Outcome.ValueType
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceStatus]:
+        """Ordered by name. A removed service is listed until it is gone."""
+
+    @_builtins.property
+    def unconfirmed_stops(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceStatusReport.UnconfirmedStop]: ...
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[Global___ServiceStatus] | None = ...,
+        outcome: Global___ServiceStatusReport.Outcome.ValueType = ...,
+        unconfirmed_stops: _abc.Iterable[Global___ServiceStatusReport.UnconfirmedStop] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "services", b"services", "unconfirmed_stops", b"unconfirmed_stops"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceStatusReport: _TypeAlias = ServiceStatusReport  # noqa: Y015
+
+@_typing.final
 class ReportRefusalRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

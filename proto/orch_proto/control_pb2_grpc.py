@@ -146,6 +146,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.WatchRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.WatchEvent.FromString,
                 _registered_method=True)
+        self.WatchServiceStatus = channel.unary_stream(
+                '/orch.v1.Control/WatchServiceStatus',
+                request_serializer=orch__proto_dot_control__pb2.ServiceStatusRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ServiceStatusReport.FromString,
+                _registered_method=True)
         self.Events = channel.unary_stream(
                 '/orch.v1.Control/Events',
                 request_serializer=orch__proto_dot_control__pb2.EventsRequest.SerializeToString,
@@ -465,6 +470,13 @@ class ControlServicer:
 
     def Watch(self, request, context):
         """Streams the current objects, an end-of-snapshot marker, and then every change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchServiceStatus(self, request, context):
+        """Streams the status of the services that a change concerns. The last report has the outcome of the change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -817,6 +829,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Watch,
                     request_deserializer=orch__proto_dot_control__pb2.WatchRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.WatchEvent.SerializeToString,
+            ),
+            'WatchServiceStatus': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchServiceStatus,
+                    request_deserializer=orch__proto_dot_control__pb2.ServiceStatusRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ServiceStatusReport.SerializeToString,
             ),
             'Events': grpc.unary_stream_rpc_method_handler(
                     servicer.Events,
@@ -1583,6 +1600,33 @@ class Control:
             '/orch.v1.Control/Watch',
             orch__proto_dot_control__pb2.WatchRequest.SerializeToString,
             orch__proto_dot_control__pb2.WatchEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchServiceStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Control/WatchServiceStatus',
+            orch__proto_dot_control__pb2.ServiceStatusRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ServiceStatusReport.FromString,
             options,
             channel_credentials,
             insecure,

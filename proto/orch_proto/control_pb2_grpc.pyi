@@ -79,6 +79,8 @@ class ControlStub:
     RemoveTeam: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
+    WatchServiceStatus: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceStatusRequest, _control_pb2.ServiceStatusReport]
+    """Streams the status of the services that a change concerns. The last report has the outcome of the change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
     """Streams past events, then a marker event that has a position but no action, and then new events."""
     ObjectEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]
@@ -197,6 +199,8 @@ class ControlAsyncStub(ControlStub):
     RemoveTeam: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveTeamRequest, _control_pb2.TeamChange]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
+    WatchServiceStatus: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceStatusRequest, _control_pb2.ServiceStatusReport]  # type: ignore[assignment]
+    """Streams the status of the services that a change concerns. The last report has the outcome of the change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
     """Streams past events, then a marker event that has a position but no action, and then new events."""
     ObjectEvents: _aio.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]  # type: ignore[assignment]
@@ -444,6 +448,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.WatchEvent], _abc.AsyncIterator[_control_pb2.WatchEvent]]:
         """Streams the current objects, an end-of-snapshot marker, and then every change."""
+
+    @_abc_1.abstractmethod
+    def WatchServiceStatus(
+        self,
+        request: _control_pb2.ServiceStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ServiceStatusReport], _abc.AsyncIterator[_control_pb2.ServiceStatusReport]]:
+        """Streams the status of the services that a change concerns. The last report has the outcome of the change."""
 
     @_abc_1.abstractmethod
     def Events(

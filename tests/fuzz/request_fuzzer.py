@@ -161,7 +161,7 @@ class Fuzzer:
 
 def _patience_s(method: str) -> float:
     """Streams of events never end, and the worker's session must stay untouched by heartbeats."""
-    return 0.2 if method.endswith(("Watch", "Events")) else 30
+    return 0.2 if method.endswith(("Watch", "WatchServiceStatus", "Events")) else 30
 
 
 async def _reply_as_worker(world: World, message: Any, kind: str) -> None:

@@ -202,6 +202,8 @@ class JsonProgress(DeployProgress):
                     "restarts": service.restarts,
                     "state": service.status.value,
                     "reason": service.reason,
+                    "phase": service.phase,
+                    "slots": service.slots,
                     "elapsed_s": round(elapsed_s, 3),
                 }
                 if service.completed is not None:

@@ -18,7 +18,15 @@ import grpc.aio
 from orch._connection.notices import Notice, NoticeHandler, log_notice
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import defaults
-from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
+from orch_proto.control_pb2 import (
+    CallNodesRequest,
+    EventsRequest,
+    Filter,
+    ListRequest,
+    LogsRequest,
+    ServiceStatusRequest,
+    WatchRequest,
+)
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable, is_from_orch
@@ -407,4 +415,4 @@ def _is_subscription(request: object) -> bool:
     """Returns whether a stream runs indefinitely. Callers reopen such streams after a failure."""
     if isinstance(request, LogsRequest):
         return request.options.follow
-    return isinstance(request, WatchRequest | EventsRequest)
+    return isinstance(request, WatchRequest | ServiceStatusRequest | EventsRequest)

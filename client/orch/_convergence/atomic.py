@@ -9,7 +9,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
-from orch._convergence.progress import ServiceConvergence, without_tasks
+from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.wait import Outcome, Progress
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, AtomicRelease, ReleaseFailure, Stack
 from orch_rpc.errors import Unavailable
@@ -82,7 +82,7 @@ def _given_up(progress: Progress, failure: ReleaseFailure) -> Progress:
     Only the failed service is listed, because the progress of the other services may already describe the rollback.
     """
     failed = ServiceConvergence.FAILED
-    unknown = without_tasks(failure.service, failed)
+    unknown = ServiceProgress(failure.service, desired=0, running=0, restarts=0, status=failed)
     service = next((each for each in progress.services if each.name == failure.service), unknown)
     service = replace(service, status=failed, reason=failure.reason, failing_task=failure.task_id)
     return replace(progress, services=[service], outcome=Outcome.ROLLED_BACK)

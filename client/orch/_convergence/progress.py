@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
 
-from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
-    Endpoint,
-)
+from orch_model.enums import enum_word
+from orch_proto.control_pb2 import ServiceStatus
+from orch_proto.objects_pb2 import RolloutPhase
+from orch_proto.types_pb2 import Endpoint
 
 
 class ServiceConvergence(enum.Enum):
@@ -49,7 +50,7 @@ class ServiceProgress:
     desired: int
     #: The number of running tasks on reachable nodes, including those of older revisions and those that are stopping.
     running: int
-    #: The number of consecutive failures that preceded the current tasks.
+    #: The number of consecutive failures that preceded the tasks that were created since the change began.
     restarts: int
     #: The state of the service.
     status: ServiceConvergence
@@ -83,6 +84,13 @@ class ServiceProgress:
     is_skipped: bool = False
     #: Whether the service was stopped with `Stacks.stop`, in which case no task has tested its changes.
     is_stopped: bool = False
+    #: The error of `failing_task`, which `reason` may quote.
+    error: str = ""
+    #: The phase of the service's latest rollout, such as ``in_progress`` or ``succeeded``.
+    phase: str = ""
+    #: How many replicas of the latest revision are ``pending``, ``starting``, ``healthy``, ``restarting``,
+    #: ``crash-looping``, ``failed``, ``completed`` or ``unreachable``. It is empty for a job, and during a drain.
+    slots: Mapping[str, int] = field(default_factory=dict, hash=False)
 
     @property
     def up_to_date(self) -> int:
@@ -110,16 +118,30 @@ class ServiceProgress:
         return "completed" if self.completed else self.status.value
 
 
-STALLED: Final = {
-    ServiceConvergence.FAILED,
-    ServiceConvergence.BLOCKED,
-    ServiceConvergence.PAUSED,
-    ServiceConvergence.ROLLED_BACK,
-    ServiceConvergence.UNPLACED,
-    ServiceConvergence.UNREACHABLE,
-}
-
-
-def without_tasks(name: str, status: ServiceConvergence, reason: str = "") -> ServiceProgress:
-    """Returns a `ServiceProgress` with the given status and reason, and with all task counts set to 0."""
-    return ServiceProgress(name, desired=0, running=0, restarts=0, status=status, reason=reason)
+def progress_of(status: ServiceStatus) -> ServiceProgress:
+    """Converts the status that a manager has reported."""
+    return ServiceProgress(
+        name=status.name,
+        desired=status.desired,
+        running=status.running,
+        restarts=status.restarts,
+        status=ServiceConvergence[enum_word(ServiceStatus.State, status.state).upper()],
+        reason=status.reason,
+        failing_task=status.failing_task_id,
+        endpoint=status.endpoint,
+        completed=status.completed if status.HasField("completed") else None,
+        unfinished=status.is_unfinished,
+        outdated=status.outdated,
+        stopping=status.stopping,
+        crashes=status.crashes,
+        last_crash=status.last_crash,
+        crashed_task=status.crashed_task_id,
+        is_idle=status.is_idle,
+        canaries=status.canaries if status.HasField("canaries") else None,
+        is_scheduled=status.is_scheduled,
+        is_skipped=status.is_skipped,
+        is_stopped=status.is_stopped,
+        error=status.error,
+        phase=enum_word(RolloutPhase, status.phase) if status.phase else "",
+        slots=dict(status.slots),
+    )

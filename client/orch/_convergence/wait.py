@@ -1,4 +1,7 @@
-"""Waits until services have converged or clearly will not, and reports their progress meanwhile."""
+"""Waits until services have converged or clearly will not, and reports their progress meanwhile.
+
+A manager computes the status of the services and decides the outcome. The client only adds the timeout.
+"""
 
 from __future__ import annotations
 
@@ -8,32 +11,26 @@ import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
-from orch._connection.connection import Connection
-from orch._convergence.evaluation import one_or_count
-from orch._convergence.goals import Goal
-from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress
+from orch._connection.connection import Connection, closing_call
+from orch._connection.notices import Notice
+from orch._connection.reconnect import Outage
+from orch._convergence.progress import ServiceConvergence, ServiceProgress, progress_of
 from orch._convergence.pulls import PullTracker, TaskTransfer
-from orch._convergence.watch import StackState, follow, read_current
-from orch_model.services.task_counts import is_stopping
-from orch_model.templates.placeholders import slot_name
+from orch_model.enums import enum_word
 from orch_proto import defaults
-from orch_proto.control_pb2 import Filter
-from orch_rpc.errors import OrchError
+from orch_proto.control_pb2 import ServiceStatusReport, ServiceStatusRequest
+from orch_rpc.errors import Cancelled, OrchError, OutcomeUnknown, ResourceExhausted, Unavailable, rpc_errors
+from orch_support.cancellation import CancellationGuard
+from orch_support.text import one_or_count
+from orch_support.waiting import wait_for_event
 
 WAIT_TIMEOUT_S: Final = defaults.DEPLOY_TIMEOUT_MS / 1000
-# How often to re-evaluate without a change. The monitoring period of a drain ends without an event from the manager.
+#: How often to repeat the latest progress while nothing changes, so that a display can advance its clock.
 TICK_S: Final = 0.1
-# How long a wait stays stuck before it ends. This gives a node time to return, or a stopping task time to free its
-# resources.
-SETTLE_S: Final = 3.0
 _REPORTED_SERVICES: Final = 10
 _SUCCESSFUL: Final = {ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION}
-#: The states in which waiting longer changes nothing.
-_FINAL: Final = {*_SUCCESSFUL, *STALLED}
-#: The states that may resolve without intervention at any moment. The wait gives them `SETTLE_S` to do so.
-_STUCK: Final = {ServiceConvergence.UNPLACED, ServiceConvergence.UNREACHABLE}
 
 
 class Outcome(enum.Enum):
@@ -91,7 +88,7 @@ class Progress:
     def unconfirmed_reasons(self) -> list[str]:
         """A message for each node in `unconfirmed`, saying that it is down and its tasks may still be running."""
         return [
-            f"node {node} is down, so {one_or_count(names)} may still be running there"
+            f"node {node} is down, so {one_or_count(names, 'task')} may still be running there"
             for node, names in self.unconfirmed.items()
         ]
 
@@ -105,123 +102,97 @@ class NotConvergedError(OrchError):
         self.progress = progress
 
 
-def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
-    """Returns the outcome of a wait if all services have reached a final state, or None to keep waiting.
+class _ReportStream:
+    """Receives a manager's reports on one wait, and reconnects if the manager fails."""
 
-    The result is also None while tasks cannot be placed or reached. `is_stuck` detects that case.
-    """
-    statuses = {service.status for service in services}
-    if statuses <= _SUCCESSFUL:
-        return Outcome.CONVERGED
-    if statuses & _STUCK or not statuses <= _FINAL:
-        return None
-    return Outcome.FAILED if ServiceConvergence.FAILED in statuses else Outcome.ROLLED_BACK
+    def __init__(self, connection: Connection, request: ServiceStatusRequest, action: str) -> None:
+        self._connection = connection
+        self._request = request
+        self._action = action
+        #: The latest report, or None before the first.
+        self.latest: ServiceStatusReport | None = None
+        #: Set whenever a report arrives.
+        self.changed = asyncio.Event()
+        #: The current outage while the stream is reconnecting, and otherwise None.
+        self.outage: Outage | None = None
 
+    async def run(self) -> None:
+        """Reads reports until one has an outcome."""
+        while True:
+            try:
+                with CancellationGuard(), rpc_errors(self._action):
+                    await self._read()
+            except (Unavailable, OutcomeUnknown, ResourceExhausted) as error:
+                if self.outage is None:
+                    self.outage = Outage(error)
+                    self._connection.on_notice(self.outage.notice)
+                await self.outage.pause()
+            else:
+                return
 
-def is_stuck(services: Sequence[ServiceProgress]) -> bool:
-    """Returns whether some tasks cannot be placed or reached, and no other service is making progress."""
-    statuses = {service.status for service in services}
-    return bool(statuses & _STUCK) and statuses <= _FINAL
-
-
-class _UnconfirmedStop(NamedTuple):
-    node_name: str
-    task_name: str
-    fails_the_wait: bool
-
-
-class _UnconfirmedStops:
-    """Tracks the tasks that were told to stop but cannot confirm it, because their nodes are down.
-
-    They are remembered here because the manager soon deletes removed tasks.
-    """
-
-    def __init__(self, goal: Goal) -> None:
-        self._goal = goal
-        #: The unconfirmed stops, by task ID.
-        self._tasks: dict[str, _UnconfirmedStop] = {}
-
-    def observe(self, state: StackState) -> None:
-        if not state.down and not self._tasks:
-            return
-        for task in (task for own in state.tasks.values() for task in own.values()):
-            node = state.down.get(task.node_id)
-            told_ms = task.meta.updated_at_unix_ms
-            if node is None or not is_stopping(task) or not self._goal.concerns(task):
-                self._tasks.pop(task.id, None)
-                continue
-            down_ms = node.status.since_unix_ms
-            must_stop = self._goal.must_stop(task)
-            is_news = max(told_ms, down_ms) >= self._goal.since_unix_ms
-            # If the cluster had already written the task off when it was told to stop, that deserves a warning, but
-            # must not fail later commands.
-            was_given_up = told_ms >= down_ms + task.spec.disconnect_grace_ms
-            if must_stop or is_news:
-                fails = must_stop and not was_given_up
-                self._tasks[task.id] = _UnconfirmedStop(node.description.hostname or node.id, slot_name(task), fails)
-
-    @property
-    def fail_the_wait(self) -> bool:
-        return any(stop.fails_the_wait for stop in self._tasks.values())
-
-    @property
-    def by_node(self) -> dict[str, list[str]]:
-        found: dict[str, list[str]] = {}
-        for stop in sorted(self._tasks.values()):
-            found.setdefault(stop.node_name, []).append(stop.task_name)
-        return found
+    async def _read(self) -> None:
+        async with closing_call(self._connection.control.WatchServiceStatus(self._request)) as reports:
+            async for report in reports:
+                if self.outage is not None:
+                    self.outage = None
+                    self._connection.on_notice(Notice("reconnected"))
+                self.latest = report
+                self.changed.set()
+                if report.outcome:
+                    return
+        raise Unavailable(f"cannot {self._action}", "the manager ended the stream")
 
 
 async def follow_progress(
-    connection: Connection, name: str, filters: Sequence[Filter], goal: Goal, *, timeout_s: float
+    connection: Connection, name: str, request: ServiceStatusRequest, *, timeout_s: float
 ) -> AsyncGenerator[Progress]:
     """Yields the progress of services until they converge, fail or time out. The last value has the outcome.
 
     Args:
-        connection: the connection to the cluster.
+        connection: the connection to the cluster. Its notice handler is told when contact is lost or restored.
         name: the name of the stack, services or nodes, for messages.
-        filters: select the objects to watch.
-        goal: the condition to wait for.
+        request: the change to wait for.
         timeout_s: the timeout of the wait.
+
+    Raises:
+        Unavailable: contact with the managers was lost and not restored in time.
     """
-    state = StackState(name)
-    stops = _UnconfirmedStops(goal)
-    services: list[ServiceProgress] = []
-    last_progress_s = time.monotonic()
-    outcome = Outcome.TIMED_OUT
-    pulls = PullTracker(connection, state)
+    deadline_s = time.monotonic() + timeout_s
+    stream = _ReportStream(connection, request, f"watch {name}")
+    pulls = PullTracker(connection)
+    reader = asyncio.create_task(stream.run())
     poller = asyncio.create_task(pulls.run())
-
-    def evaluate(seen: StackState) -> list[ServiceProgress]:
-        stops.observe(seen)
-        return goal.evaluate(seen, round(time.time() * 1000))
-
+    report = ServiceStatusReport()
+    services: list[ServiceProgress] = []
     try:
-        async with aclosing(follow(connection, state, filters, last_progress_s + timeout_s, tick_s=TICK_S)) as changes:
-            async for _ in changes:
-                services = evaluate(state)
-                now_s = time.monotonic()
-                yield Progress(services, pulls.slowest(services))
-                found = outcome_of(services)
-                if not is_stuck(services):
-                    last_progress_s = now_s
-                elif now_s - last_progress_s >= SETTLE_S:
-                    is_unplaced = any(each.status is ServiceConvergence.UNPLACED for each in services)
-                    found = Outcome.UNPLACEABLE if is_unplaced else Outcome.UNREACHABLE
-                if found is None:
-                    continue
-                # The watch may be connected to a frozen manager, so confirm the outcome with a fresh read.
-                current = await read_current(connection, name, filters)
-                if current is None:
-                    continue
-                confirmed = evaluate(current)
-                if outcome_of(confirmed) == outcome_of(services) and is_stuck(confirmed) == is_stuck(services):
-                    outcome = Outcome.UNREACHABLE if found is Outcome.CONVERGED and stops.fail_the_wait else found
-                    break
+        while not report.outcome and (remaining_s := deadline_s - time.monotonic()) > 0:
+            await wait_for_event(stream.changed, min(remaining_s, TICK_S))
+            stream.changed.clear()
+            if reader.cancelled():  # gRPC cancels the read when the channel is closed.
+                raise Cancelled(f"cannot watch {name}", "the client has been closed")
+            if reader.done():
+                reader.result()
+            if stream.latest is None or stream.outage is not None:
+                continue
+            if stream.latest is not report:
+                report = stream.latest
+                services = list(map(progress_of, report.services))
+                pulls.services = report.services
+            yield Progress(services, pulls.slowest())
+        if stream.outage is not None:
+            raise stream.outage.failure()
     finally:
+        reader.cancel()
         poller.cancel()
-        await asyncio.gather(poller, return_exceptions=True)
-    yield Progress(services, pulls.slowest(services), outcome, stops.by_node, goal.warnings(state))
+        await asyncio.gather(reader, poller, return_exceptions=True)
+    outcome = Outcome.TIMED_OUT
+    if report.outcome:
+        outcome = Outcome[enum_word(ServiceStatusReport.Outcome, report.outcome).upper()]
+    unconfirmed: dict[str, list[str]] = {}
+    for stop in report.unconfirmed_stops:
+        unconfirmed.setdefault(stop.node_name, []).append(stop.task_name)
+    warnings = [text for service in report.services for text in service.warnings]
+    yield Progress(services, pulls.slowest(), outcome, unconfirmed, warnings)
 
 
 async def last_progress(updates: AsyncGenerator[Progress]) -> Progress:

@@ -281,7 +281,7 @@ def _is_up(task: Task) -> bool:
     return task.status.state == types.TASK_STATE_RUNNING and has_limits
 
 
-def _slot_criteria(inputs: RolloutInputs) -> SlotCriteria:
+def slot_criteria(inputs: RolloutInputs) -> SlotCriteria:
     """Returns the thresholds of a rollout, which asks whether the tasks of the latest revision have lasted."""
     return SlotCriteria(
         is_down=inputs.is_down,
@@ -297,7 +297,7 @@ def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
     A slot is proven if the latest revision works in it. Slots that the rollout has not reached are in neither result.
     """
     service = inputs.service
-    criteria = _slot_criteria(inputs)
+    criteria = slot_criteria(inputs)
     kept = (task for task in inputs.tasks if task.desired_state != types.TASK_STATE_REMOVE)
     proven = 0
     unproven = []

@@ -19,6 +19,7 @@ from orch_manager.api.node_calls import call_nodes
 from orch_manager.api.notification_receivers import ReceiverApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.rebalance import rebalance
+from orch_manager.api.service_status import watch_service_status
 from orch_manager.api.stacks.membership import current_author
 from orch_manager.api.stacks.rollback import diff
 from orch_manager.api.stacks.service import StackApi
@@ -276,6 +277,15 @@ class ControlService(ControlServicer):
         await self._barrier(stale=request.stale or is_stale(context))
         async for event in watch(self._store, request):
             yield event
+
+    async def WatchServiceStatus(
+        self, request: control.ServiceStatusRequest, context: _Context
+    ) -> AsyncIterator[control.ServiceStatusReport]:
+        """Streams the status of the services that a change concerns, until the change has an outcome."""
+        barrier = partial(self._barrier, stale=is_stale(context))
+        async with aclosing(watch_service_status(self._store, request, barrier)) as reports:
+            async for report in reports:
+                yield report
 
     async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
         """Streams the cluster's past and new events in human-readable form."""

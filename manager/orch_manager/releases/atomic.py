@@ -1,4 +1,7 @@
-"""Decides when an atomic release is given up. `api.stacks.atomic` then rolls it back."""
+"""Decides whether an atomic release has failed, and which service is to blame.
+
+An atomic release (``orch deploy --atomic``) succeeds as a whole, or `api.stacks.atomic` rolls back the whole stack.
+"""
 
 from __future__ import annotations
 
@@ -31,19 +34,22 @@ def is_overdue(release: StackRelease, now_ms: int) -> bool:
 
 
 def only_awaits_promotion(services: Iterable[Service]) -> bool:
-    """Returns whether a release has come as far as it can without a user, who has no deadline."""
+    """Returns whether a release waits only for a user to promote its canaries. The deadline does not apply to that."""
     phases = {release_phase(service) for service in services if is_in_release(service) and not is_waiting(service)}
     return objects.ROLLOUT_PHASE_CANARY in phases and objects.ROLLOUT_PHASE_IN_PROGRESS not in phases
 
 
 def removes_service(stack: Stack, name: str) -> bool:
-    """Returns whether the rollback of a stack's atomic release removes a service."""
+    """Returns whether rolling back a stack's atomic release would remove a service, because the release added it."""
     fallback = (release for release in stack.history if release.number == stack.current.atomic.fallback_release)
     return all(spec.annotations.name != name for release in fallback for spec in release.spec.services)
 
 
 def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
-    """Describes why a release is given up. Its rollback soon removes the failed tasks."""
+    """Returns the service and task that most likely caused an atomic release to fail, and the reason.
+
+    The result is stored in the release, because the rollback soon removes the failed tasks.
+    """
     since_ms = stack.current.deployed_at_unix_ms
 
     def is_stopped(service: Service) -> bool:

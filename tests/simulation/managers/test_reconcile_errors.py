@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from orch._convergence.evaluation import evaluate_service
-from orch._convergence.progress import ServiceConvergence
 from orch_manager.control_loops.allocator.loop import Allocator
 from orch_manager.control_loops.cleanup import reaper, removal
 from orch_manager.control_loops.orchestrator import slots
@@ -17,9 +15,11 @@ from orch_manager.control_loops.scheduler import placement
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.dispatcher import assignments, feed, task_statuses
 from orch_manager.dispatcher.service import _Stream
+from orch_manager.service_status.task_progress import evaluate_service
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
+from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.dispatcher_pb2 import TaskStatusUpdate
 from orch_proto.objects_pb2 import Cluster, Network, Service, Task
 from support.simulation.cluster import SimulatedCluster, service, stack
@@ -99,7 +99,7 @@ def test_an_exception_marks_one_service(site: str, ending: str, monkeypatch: pyt
         await cluster.apply(stack(service("bad", 3), service("web", 2)))
         await settle(cluster)
         assert named(cluster, "shop_bad").reconcile_error == f"the {stage} failed: ValueError: a bug"
-        assert evaluate_service(named(cluster, "shop_bad"), []).status is ServiceConvergence.FAILED
+        assert evaluate_service(named(cluster, "shop_bad"), []).state == ServiceStatus.STATE_FAILED
         assert (named(cluster, "shop_web").reconcile_error, running(cluster, "shop_web")) == ("", 2)
         await cluster.stop()
         await cluster.start()

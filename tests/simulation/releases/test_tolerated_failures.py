@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from orch._convergence.evaluation import evaluate_service
-from orch._convergence.progress import ServiceConvergence
+from orch_manager.service_status.task_progress import evaluate_service
 from orch_model.services.rollouts import update_state
 from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import Task
 from support.simulation.shop_harness import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop
 from support.simulation.virtual_time import run
@@ -19,8 +19,8 @@ HALF = "update {max_failure_ratio: 0.5}"
 NO_RESTART = "task {restart {condition: RESTART_CONDITION_NONE}}"
 
 
-def status_of(cluster: Cluster) -> ServiceConvergence:
-    return evaluate_service(cluster.web, cluster.store.all(Task)).status
+def status_of(cluster: Cluster) -> ServiceStatus.State.ValueType:
+    return evaluate_service(cluster.web, cluster.store.all(Task)).state
 
 
 @pytest.mark.parametrize(
@@ -46,11 +46,11 @@ def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: 
             await cluster.deploy(shop(mode + V2 + change))
             assert types.UpdateState.Name(update_state(cluster.web)) == f"UPDATE_STATE_{state}"
             assert len(before.intersection(cluster.running())) == kept
-            assert status_of(cluster) is not ServiceConvergence.CONVERGED
+            assert status_of(cluster) != ServiceStatus.STATE_CONVERGED
             if state == "COMPLETED":
                 assert "3 of 3 tasks failed" in cluster.web.rollout.update.message
             if NO_RESTART in change:
-                assert (status_of(cluster), len(cluster.store.all(Task))) == (ServiceConvergence.FAILED, 6)
+                assert (status_of(cluster), len(cluster.store.all(Task))) == (ServiceStatus.STATE_FAILED, 6)
 
     run(scenario())
 
@@ -78,6 +78,6 @@ def test_a_rollback_that_continues_past_failures_is_not_a_success() -> None:
             cluster.behaviour.broken_env = "V=2"
             await cluster.roll_back()
             assert update_state(cluster.web) == types.UPDATE_STATE_ROLLBACK_COMPLETED
-            assert status_of(cluster) is ServiceConvergence.FAILED
+            assert status_of(cluster) == ServiceStatus.STATE_FAILED
 
     run(scenario())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -100,9 +99,29 @@ def test_a_drain_has_no_progress_deadline() -> None:
     run(scenario())
 
 
+@pytest.mark.parametrize("node", ["node0", "node1", "node2"])
+def test_a_drain_is_not_blamed_for_a_paused_update(node: str) -> None:
+    """The stable replicas move. The new revision was crashing before, wherever its task is."""
+
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            await cluster.apply(shop(BROKEN + "update {failure_action: FAILURE_ACTION_PAUSE}"))
+            assert await stack_outcome(cluster) is orch.Outcome.ROLLED_BACK
+            await asyncio.sleep(30)
+            nodes = client(cluster).nodes
+            await nodes.wait_drained((await nodes.drain(node)).value, timeout_s=40)
+            serving = [task for task in web_tasks(cluster) if task_states.is_serving(task)]
+            stable = [task.node_id for task in serving if task.spec_version != cluster.web.spec_version]
+            assert len(stable) == 2
+            assert node not in stable
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("skew_s", [-3600, 3600])
 def test_a_drain_sees_crashes_whatever_the_clock_says(skew_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client evaluates a drain itself, by timestamps that come from the leader."""
+    """A manager evaluates the drain. The client's clock only says when it began."""
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -110,8 +129,6 @@ def test_a_drain_sees_crashes_whatever_the_clock_says(skew_s: int, monkeypatch: 
         def unix_ms() -> int:
             return LoopClock(loop).unix_ms() + skew_s * 1000
 
-        clock = SimpleNamespace(monotonic=loop.time, time=lambda: unix_ms() / 1000)
-        monkeypatch.setattr("orch._convergence.wait.time", clock)
         monkeypatch.setattr("orch._nodes.now_unix_ms", unix_ms)
         async with deployed(shop(BROKEN)) as cluster:
             cluster.behaviour.broken_env = "BROKEN=1"

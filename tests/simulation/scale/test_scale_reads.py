@@ -13,7 +13,6 @@ from typing import Any, cast
 import pytest
 
 import orch
-from orch._convergence.watch import read_current
 from orch._objects import as_filters
 from orch_gateway.mirror import Mirror
 from orch_manager.server.process import Manager, ManagerOptions
@@ -22,7 +21,7 @@ from orch_manager.store import journal
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_proto import defaults
-from orch_proto.control_pb2 import WatchRequest
+from orch_proto.control_pb2 import ServiceStatusRequest, WatchRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Node, Service, Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TASK_STATE_FAILED, TaskState
 from support.simulation.client_harness import _Control
@@ -81,13 +80,14 @@ def test_a_filtered_list_visits_only_its_tasks(where: dict[str, str]) -> None:
 
 
 def test_a_wait_reads_only_its_tasks() -> None:
-    """It looks for nodes that are down among all of them, but at no other task."""
+    """The manager looks at the awaited service's tasks and their nodes, and at nothing else."""
 
     async def measure(_store: Store, client: Any) -> Counter[str]:
-        with lines_run() as lines:
-            state = await read_current(client.connection, "web", as_filters(service=WEB))
-        assert state is not None
-        assert state.task_count() == REPLICAS
+        reports = client.connection.control.WatchServiceStatus(ServiceStatusRequest(services=["team0_web0"]))
+        async with aclosing(reports):
+            with lines_run() as lines:
+                report = await anext(reports)
+        assert [service.running for service in report.services] == [REPLICAS]
         return lines
 
     assert_no_growth(*at_two_sizes(measure))

@@ -7,15 +7,14 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from orch._convergence.evaluation import evaluate_service
-from orch._convergence.progress import ServiceConvergence
 from orch_manager.api.stacks.rollback import diff
+from orch_manager.service_status.task_progress import evaluate_service
 from orch_manager.state import task_states
 from orch_model.events import describe_event
 from orch_model.job_runs import job_runs, outcome_word
 from orch_model.status.problems import find_problems
 from orch_proto import defaults
-from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, ApplyStackRequest, DiffStackRequest, UpdateRequest
+from orch_proto.control_pb2 import CHANGE_KIND_UPDATE, ApplyStackRequest, DiffStackRequest, ServiceStatus, UpdateRequest
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Stack, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ScheduleConfig, ServiceSpec
 from orch_proto.types_pb2 import (
@@ -94,7 +93,7 @@ async def test_a_deploy_neither_starts_nor_stops_a_run(cluster: ScheduleCluster)
     spec.task.container.image = "job:2"
     await cluster.deploy(spec, web)
     assert cluster.running() == before
-    assert evaluate_service(cluster.job, before).status is ServiceConvergence.CONVERGED
+    assert evaluate_service(cluster.job, before).state == ServiceStatus.STATE_CONVERGED
     await cluster.end_programs()
     await cluster.next_minute()
     assert {task.spec.container.image for task in cluster.running()} == {"web:1", "job:2"}

@@ -9,20 +9,23 @@ import io
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
+from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from google.protobuf.message import Message
 
-from orch._convergence.progress import ServiceProgress
-from orch._convergence.wait import outcome_of
+from orch import Outcome
 from orch_cli import main
 from orch_cli.dispatch import Invocation, dispatch
 from orch_cli.output.waiting import EXIT_STATUS
+from orch_manager.service_status.reports import Reporter, outcome_of
+from orch_manager.store.tables import State
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
+from orch_model.enums import enum_word
 from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout
 from orch_model.services.task_counts import count_tasks
 from orch_proto import control_pb2 as control
@@ -114,6 +117,7 @@ class FakeControl(ControlServicer):
             service_labels=dict(service.spec.annotations.labels),
         )
         task.status.state = state
+        task.status.timestamp_unix_ms = task.meta.created_at_unix_ms = now_unix_ms()
         for name, value in status.items():
             setattr(task.status, name, value)
         self.put(OBJECT_KIND_TASK, task)
@@ -201,6 +205,25 @@ class FakeControl(ControlServicer):
         yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT_END)
         while True:
             yield await queue.get()
+
+    async def WatchServiceStatus(self, request: Any, context: Any) -> AsyncIterator[Any]:
+        queue: asyncio.Queue[control.WatchEvent] = asyncio.Queue()
+        self.watchers.append(queue)
+        state = State()
+        self._copy_to(state)
+        reporter = Reporter(state, request, now_unix_ms(), lambda _: True)
+        while True:
+            yield reporter.report(now_unix_ms())
+            with suppress(TimeoutError):
+                await asyncio.wait_for(queue.get(), (reporter.review_at_ms - now_unix_ms()) / 1000)
+            self._copy_to(state)
+
+    def _copy_to(self, state: State) -> None:
+        for old in (*state.all(Service), *state.all(Task)):
+            state.remove(type(old), old.id)
+        for kind in (OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK):
+            for item in self.objects[kind].values():
+                state.put(deepcopy(item))
 
     async def ClusterInfo(self, request: Any, context: Any) -> Any:
         return control.ClusterInfoResponse(
@@ -313,6 +336,7 @@ def spec_of(fake: FakeControl) -> StackSpec:
     return spec
 
 
-def exit_status(services: Sequence[ServiceProgress]) -> int | None:
+def exit_status(services: Sequence[control.ServiceStatus]) -> int | None:
     """Returns the exit status of a deploy that has reached this state, or None if it keeps waiting."""
-    return EXIT_STATUS.get(outcome_of(services))
+    outcome = outcome_of(services)
+    return EXIT_STATUS[Outcome[enum_word(control.ServiceStatusReport.Outcome, outcome).upper()]] if outcome else None

@@ -27,7 +27,7 @@ def virtual_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr("orch._convergence.wait.TICK_S", 1)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: unix_ms() / 1000)
-    for module in ("_convergence.wait", "_convergence.watch", "_convergence.atomic", "_stacks"):
+    for module in ("_convergence.wait", "_convergence.atomic", "_stacks"):
         monkeypatch.setattr(f"orch.{module}.time", clock)
     for module in ("_nodes", "_services", "_stacks", "_status"):
         monkeypatch.setattr(f"orch.{module}.now_unix_ms", unix_ms)

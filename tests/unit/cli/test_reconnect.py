@@ -11,7 +11,7 @@ import pytest
 
 from orch._connection import failover, reconnect
 from orch_model.log_cursor import LogCursor
-from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END, ListRequest, LogsRequest, RemoveStackRequest
+from orch_proto.control_pb2 import ListRequest, LogsRequest, RemoveStackRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import LogLine, LogsOptions
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
@@ -22,7 +22,7 @@ from support.cli.running import all_run, run
 
 
 class FreezingControl(FakeControl):
-    """A manager that stops answering after its first snapshot, or in its first removal."""
+    """A manager that stops answering after its first report, or in its first removal."""
 
     frozen = False
 
@@ -44,13 +44,13 @@ class FreezingControl(FakeControl):
         self.freeze()
         await self.List(request, context)
 
-    async def Watch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+    async def WatchServiceStatus(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await asyncio.gather(*self.running)
-        async for event in super().Watch(request, context):
-            if not self.frozen:
-                if event.action == WATCH_ACTION_SNAPSHOT_END:
-                    self.freeze()
-                yield event
+        report = await anext(super().WatchServiceStatus(request, context))
+        report.ClearField("outcome")
+        yield report
+        self.freeze()
+        await self.List(request, context)
 
 
 def test_a_frozen_manager_does_not_confirm_a_deploy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

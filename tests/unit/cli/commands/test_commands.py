@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from orch._convergence import wait
 from orch_cli.command_table import GROUPS
 from orch_cli.commands import service_edit
 from orch_cli.dispatch import parse
+from orch_manager.service_status import reports
 from orch_proto import control_pb2 as control
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState, UpdateState
 from orch_rpc.errors import NotFound
@@ -80,7 +80,7 @@ def test_a_deploy_that_takes_too_long_has_status_2(tmp_path: Path) -> None:
 
 def test_a_stack_that_does_not_fit_has_status_4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If no node can run the missing tasks, the status is 4 and the scheduler's reason is shown."""
-    monkeypatch.setattr(wait, "SETTLE_S", 0.1)
+    monkeypatch.setattr(reports, "SETTLE_MS", 100)
     result = run(tmp_path, FakeControl(on_apply=nothing_fits), "deploy", "FILE", "--timeout", "20s")
     assert result.status == 4
     assert "cannot be placed" in result.err

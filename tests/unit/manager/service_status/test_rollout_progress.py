@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from orch._convergence.progress import ServiceConvergence, ServiceProgress
-from orch._convergence.rollout_status import RolloutStatusReader
-from orch._convergence.wait import is_stuck
+from orch._convergence.progress import progress_of
 from orch_manager.releases.service_phases import record_rollout_status
+from orch_manager.service_status.goals import Goal, Observed
+from orch_manager.service_status.reports import is_stuck
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout, start_evaluation
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import Service, Task
 from support.cli.fake_control import exit_status
 from support.rollouts import set_update_state
@@ -26,16 +27,16 @@ PHASES = {
 
 
 class Stack:
-    """Services of one replica, their leader, and a client whose clock is `skew_s` ahead."""
+    """Services of one replica, their leader, and a wait for them."""
 
-    def __init__(self, *names: str, skew_s: int = 0) -> None:
+    def __init__(self, *names: str) -> None:
         self.services = {name: Service(id=name, stack_id="stack") for name in names}
         self.tasks: dict[str, list[Task]] = {name: [] for name in names}
         for name, service in self.services.items():
             service.spec.annotations.name = name
             service.spec.mode.replicated.replicas = 1
             self._add(name)
-        self.reader, self._skew_ms = RolloutStatusReader(), skew_s * 1000
+        self.goal = Goal(names, 0)
         self.status(0)
 
     def _add(self, name: str) -> Task:
@@ -61,8 +62,9 @@ class Stack:
         now_ms, services = EPOCH_MS + round(now_s * 1000), list(self.services.values())
         for service in services:
             self._evaluate(service, now_ms)
-        self.progress = self.reader.evaluate(services, self.tasks, now_ms=now_ms + self._skew_ms)
-        status = exit_status(self.progress)
+        statuses = self.goal.evaluate(Observed(services, self.tasks, {}, now_ms))
+        self.progress = list(map(progress_of, statuses))
+        status = exit_status(statuses)
         assert status is None or {service.rollout.phase for service in services} <= PHASES[status]
         return status
 
@@ -80,11 +82,10 @@ class Stack:
         service.CopyFrom(transaction.get(Service, service.id) or service)
 
 
-@pytest.mark.parametrize("skew_s", [-3600, 0, 3600])
 @pytest.mark.parametrize("monitor_s", [None, 30])
-def test_a_new_task_must_stay_up_for_the_monitor_period(skew_s: int, monitor_s: int | None) -> None:
-    """The period is the service's, 5 s by default, whatever the client's clock says."""
-    stack = Stack("web", skew_s=skew_s)
+def test_a_new_task_must_stay_up_for_the_monitor_period(monitor_s: int | None) -> None:
+    """The period is the service's, 5 s by default."""
+    stack = Stack("web")
     if monitor_s:
         stack.services["web"].spec.update.monitor_ms = monitor_s * 1000
     stack.start("web")
@@ -96,7 +97,7 @@ def test_old_tasks_are_not_monitored() -> None:
     """A deploy that changes nothing returns at once."""
     stack = Stack("web")
     stack.start("web").running_since_unix_ms = EPOCH_MS
-    stack.reader = RolloutStatusReader()
+    stack.goal = Goal(["web"], 0)
     assert stack.status(60) == 0
 
 
@@ -145,7 +146,7 @@ def test_the_second_crash_fails_the_deploy(code: int, words: str) -> None:
     stack.start("web")
     assert stack.status(7) == 1
     assert words in stack.progress[0].reason
-    assert stack.progress[0].failing_task == "web1"
+    assert (stack.progress[0].failing_task, stack.progress[0].slots) == ("web1", {"crash-looping": 1})
 
 
 @pytest.mark.parametrize("code", [0, 1])
@@ -171,8 +172,8 @@ def test_crashes_are_tolerated_while_other_services_start() -> None:
 def test_a_failure_ends_the_wait_beside_other_problems() -> None:
     """A failed service beside a paused or unplaced one does not run into the timeout."""
     failed, paused, unplaced = (
-        ServiceProgress("x", 1, 0, 0, status)
-        for status in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.UNPLACED)
+        ServiceStatus(state=status)
+        for status in (ServiceStatus.STATE_FAILED, ServiceStatus.STATE_PAUSED, ServiceStatus.STATE_UNPLACED)
     )
     assert exit_status([failed, paused]) == 1
     assert is_stuck([failed, unplaced])
@@ -245,6 +246,6 @@ def test_an_earlier_crash_is_not_reported() -> None:
     stack.end("web")
     stack.start("web").status.health.state = types.HEALTH_STATE_HEALTHY
     start_evaluation(stack.services["web"], EPOCH_MS)
-    stack.reader = RolloutStatusReader(EPOCH_MS)
+    stack.goal = Goal(["web"], EPOCH_MS)
     assert [stack.status(0), stack.status(1)] == [0, 0]
     assert stack.progress[0].crashes == 0

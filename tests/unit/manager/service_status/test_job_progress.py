@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from orch._convergence.progress import ServiceConvergence
-from orch._convergence.rollout_status import RolloutStatusReader
+from orch_manager.service_status.rollout_progress import evaluate_services
 from orch_manager.state import task_states
 from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout
+from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
 
-def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> ServiceConvergence:
+def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> ServiceStatus.State.ValueType:
     """Evaluates a job, given the states of the successive attempts in each slot."""
     job = Service(id="job", spec_version=1)
     job.spec.mode.replicated_job.total_completions = len(slots)
@@ -27,29 +27,29 @@ def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Servi
             tasks.append(task)
     status = evaluate_rollout(RolloutInputs(job, tasks, lambda _: False, now_ms=1000))
     job.rollout.phase, job.rollout.evaluation.cause = status.phase, status.cause
-    return RolloutStatusReader().evaluate([job], {"job": tasks}, now_ms=1000)[0].status
+    return evaluate_services([job], {"job": tasks}, now_ms=1000)[0].state
 
 
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        ([task_states.COMPLETE], [task_states.FAILED, task_states.COMPLETE], ServiceConvergence.CONVERGED),
-        ([task_states.RUNNING], [task_states.RUNNING], ServiceConvergence.WORKING),
-        ([task_states.COMPLETE], [], ServiceConvergence.WORKING),
-        ([task_states.RUNNING], [task_states.PENDING], ServiceConvergence.WORKING),
-        ([task_states.COMPLETE], [task_states.PENDING], ServiceConvergence.UNPLACED),
-        ([task_states.COMPLETE], [task_states.FAILED] * 3 + [task_states.READY], ServiceConvergence.WORKING),
-        ([task_states.COMPLETE], [task_states.FAILED] * 4 + [task_states.READY], ServiceConvergence.FAILED),
+        ([task_states.COMPLETE], [task_states.FAILED, task_states.COMPLETE], ServiceStatus.STATE_CONVERGED),
+        ([task_states.RUNNING], [task_states.RUNNING], ServiceStatus.STATE_WORKING),
+        ([task_states.COMPLETE], [], ServiceStatus.STATE_WORKING),
+        ([task_states.RUNNING], [task_states.PENDING], ServiceStatus.STATE_WORKING),
+        ([task_states.COMPLETE], [task_states.PENDING], ServiceStatus.STATE_UNPLACED),
+        ([task_states.COMPLETE], [task_states.FAILED] * 3 + [task_states.READY], ServiceStatus.STATE_WORKING),
+        ([task_states.COMPLETE], [task_states.FAILED] * 4 + [task_states.READY], ServiceStatus.STATE_FAILED),
     ],
 )
 def test_a_job_is_evaluated_by_its_completions(
-    first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: ServiceConvergence
+    first: list[TaskState.ValueType], second: list[TaskState.ValueType], expected: ServiceStatus.State.ValueType
 ) -> None:
     """Running is not enough, queueing behind the job's own tasks is progress, and a crash loop is a failure."""
-    assert status_of(first, second) is expected
+    assert status_of(first, second) == expected
 
 
 def test_limited_retries_are_awaited() -> None:
     """A job with max_attempts fails the deploy only when it has used them up."""
-    assert status_of([task_states.FAILED] * 5 + [task_states.READY], max_attempts=5) is ServiceConvergence.WORKING
-    assert status_of([task_states.FAILED] * 6, max_attempts=5) is ServiceConvergence.FAILED
+    assert status_of([task_states.FAILED] * 5 + [task_states.READY], max_attempts=5) == ServiceStatus.STATE_WORKING
+    assert status_of([task_states.FAILED] * 6, max_attempts=5) == ServiceStatus.STATE_FAILED

@@ -1,20 +1,34 @@
-"""Computes the progress of a deploy by counting each service's tasks. It does no I/O.
+"""Computes how far a service has come by counting its tasks. It does no I/O.
 
 A service has converged when the desired number of tasks are RUNNING with the current spec, all other tasks have exited,
 and no update is in progress (SwarmKit's ``design/task_model.md``).
 
 Counting tasks shows how far a service has come, but not whether a release has succeeded. The leader evaluates that, and
-the `rollout_status` module combines the two results. In this module, a task is *live* until it is told to stop, and
+`rollout_progress` combines the two results. In this module, a task is *live* until it is told to stop, and
 *current* if it was created from the service's latest spec.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
-from orch._convergence.progress import STALLED, ServiceConvergence, ServiceProgress, without_tasks
+from orch_manager.service_status.states import (
+    CONVERGED,
+    FAILED,
+    PAUSED,
+    ROLLED_BACK,
+    ROLLING_BACK,
+    STALLED,
+    UNPLACED,
+    UNREACHABLE,
+    WAITING,
+    WORKING,
+    set_state,
+    up_to_date,
+)
+from orch_manager.state.queries import name_of
 from orch_model.enums import enum_word
 from orch_model.ingress.routes_and_ports import numbered_ports, port_name, served_ports
 from orch_model.job_runs import describe_schedule
@@ -22,7 +36,6 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import awaits_promotion, canary_count, has_canary
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import (
-    Slot,
     desired_tasks,
     is_global,
     is_job,
@@ -31,14 +44,16 @@ from orch_model.services.modes import (
     is_suspended,
     slot_of,
 )
+from orch_model.services.restart import was_lost
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import MAY_COMPLETE
 from orch_model.services.rollouts import has_paused_update, is_rolling_forward, update_state
-from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task
+from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task, is_live
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
 from orch_model.templates.placeholders import slot_name
+from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     FAILURE_REASON_LOST,
@@ -52,114 +67,106 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
     TaskState,
     UpdateState,
 )
+from orch_support.text import one_or_count
 
 NONE_DOWN: Final[Mapping[str, Node]] = {}
 _NO_ELIGIBLE_NODE = "no active node meets its constraints"
-
-
 _LOSSES: Final = (FAILURE_REASON_LOST, FAILURE_REASON_NODE_DOWN)
 _BY_UPDATE: Final = {
-    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ServiceConvergence.ROLLED_BACK,
-    UpdateState.UPDATE_STATE_PAUSED: ServiceConvergence.PAUSED,
-    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: ServiceConvergence.PAUSED,
-    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: ServiceConvergence.ROLLING_BACK,
+    UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED: ROLLED_BACK,
+    UpdateState.UPDATE_STATE_PAUSED: PAUSED,
+    UpdateState.UPDATE_STATE_ROLLBACK_PAUSED: PAUSED,
+    UpdateState.UPDATE_STATE_ROLLBACK_STARTED: ROLLING_BACK,
 }
 
 
-def evaluate_service(service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN) -> ServiceProgress:
-    """Returns the progress of one service, without regard to its dependencies.
+def evaluate_service(
+    service: Service, tasks: Sequence[Task], down: Mapping[str, Node] = NONE_DOWN, since_ms: int = 0
+) -> ServiceStatus:
+    """Returns the status of one service, without regard to its dependencies.
 
-    `tasks` are all of the service's tasks, including old ones, and `down` has the nodes that are down, by ID.
+    Args:
+        service: the service.
+        tasks: all its tasks, including finished ones.
+        down: the nodes that are down, by ID.
+        since_ms: when the awaited change began. Failures that were overcome before then are not reported.
     """
     if is_stopped(service) and not service.reconcile_error:
         return _evaluate_stop(service, tasks, down)
     if is_scheduled(service) and not service.reconcile_error:  # A wait never includes the runs of a scheduled job.
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
-        status = ServiceConvergence.CONVERGED if is_known else ServiceConvergence.WORKING
-        progress = without_tasks(service.spec.annotations.name, status, describe_schedule(service))
-        return replace(progress, is_scheduled=True)
-    progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks, down)
+        state = CONVERGED if is_known else WORKING
+        return ServiceStatus(name=name_of(service), state=state, reason=describe_schedule(service), is_scheduled=True)
     if service.rollout.is_skipped and update_state(service) not in _BY_UPDATE:
-        progress = replace(without_tasks(progress.name, ServiceConvergence.CONVERGED), is_skipped=True)
-    progress = _with_counts(progress, service, tasks, down)
+        status = ServiceStatus(name=name_of(service), state=CONVERGED, is_skipped=True)
+    elif is_job(service):
+        status = _evaluate_job(service, tasks, since_ms)
+    else:
+        status = _evaluate_replicas(service, tasks, down, since_ms)
+    counts = count_tasks(service, tasks, down)
+    status.running = counts.running
+    status.stopping = counts.stopping
+    status.outdated = counts.running - counts.stopping - counts.up_to_date
     if service.reconcile_error:
-        return replace(progress, status=ServiceConvergence.FAILED, reason=service.reconcile_error, failing_task="")
+        set_state(status, FAILED, service.reconcile_error)
+        return status
     unfinished = [task for task in tasks if is_on_node(task)]
-    if away := [task for task in unfinished if task.node_id in down and task.desired_state <= TASK_STATE_RUNNING]:
-        progress = _with_unreachable(progress, service, tasks, away, down)
+    away = [task for task in unfinished if task.node_id in down and is_live(task)]
+    if away and status.state == WORKING and _awaits_only(away, status, service, tasks):
+        set_state(status, UNREACHABLE, unreachable_reason(away, down))
     # A job that has converged should have no tasks left on nodes, so wait for any that remain, even if the orchestrator
     # has not told them to stop yet.
-    is_over = is_job(service) and progress.status is ServiceConvergence.CONVERGED
+    is_over = is_job(service) and status.state == CONVERGED
     stopping = [task for task in unfinished if (is_over or is_stopping(task)) and task.node_id not in down]
-    if stopping and progress.status in (ServiceConvergence.CONVERGED, *STALLED):
-        return replace(progress, status=ServiceConvergence.WORKING, reason=waiting_to_stop(stopping), failing_task="")
-    if stopping and progress.status is ServiceConvergence.WORKING and not progress.failing_task:
-        return replace(progress, reason=waiting_to_stop(stopping))
-    return progress
+    has_nothing_else_to_say = status.state == WORKING and not status.failing_task_id
+    if stopping and (status.state in (CONVERGED, *STALLED) or has_nothing_else_to_say):
+        set_state(status, WORKING, waiting_to_stop(stopping))
+    return status
 
 
-def _evaluate_stop(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
-    progress = without_tasks(service.spec.annotations.name, ServiceConvergence.CONVERGED, "stopped")
-    left = [
-        task
-        for task in tasks
-        if task.desired_state <= TASK_STATE_RUNNING or (is_on_node(task) and task.node_id not in down)
-    ]
-    if left:
-        progress = replace(progress, status=ServiceConvergence.WORKING, reason=waiting_to_stop(left))
+def _evaluate_stop(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceStatus:
     running = count_tasks(service, tasks, down).running
-    return replace(progress, running=running, stopping=running, is_stopped=True)
+    status = ServiceStatus(name=name_of(service), running=running, stopping=running, is_stopped=True)
+    if left := [task for task in tasks if is_live(task) or (is_on_node(task) and task.node_id not in down)]:
+        set_state(status, WORKING, waiting_to_stop(left))
+    else:
+        set_state(status, CONVERGED, "stopped")
+    return status
 
 
-def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
-    """Returns the progress of a service that is being removed, with the tasks that have yet to stop as the reason."""
+def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceStatus:
+    """Returns the status of a service that is being removed, with the tasks that have yet to stop as the reason."""
     left = [task for task in tasks if is_on_node(task) and task.node_id not in down]
     running = count_tasks(service, tasks, down).running
-    status = ServiceConvergence.FAILED if service.reconcile_error else ServiceConvergence.WORKING
+    state = FAILED if service.reconcile_error else WORKING
     reason = service.reconcile_error or (waiting_to_stop(left) if left else "being removed")
-    return replace(without_tasks(service.spec.annotations.name, status, reason), running=running, stopping=running)
+    return ServiceStatus(name=name_of(service), state=state, reason=reason, running=running, stopping=running)
 
 
 def waiting_to_stop(tasks: Sequence[Task]) -> str:
     """Returns a progress message such as "waiting for web.1 to stop", which includes the tasks' longest stop delay."""
     delay_ms = max((fixed_stop_delay_ms(task) or 0 for task in tasks), default=0)
     delay = f" after a stop delay of {delay_ms / 1000:g} s" if delay_ms else ""
-    return f"waiting for {one_or_count([*map(short_name, tasks)])} to stop{delay}"
+    return f"waiting for {one_or_count([*map(short_name, tasks)], 'task')} to stop{delay}"
 
 
-def one_or_count(names: Sequence[str]) -> str:
-    """Returns the task's name if there is exactly one name, and otherwise a count such as "3 tasks"."""
-    return names[0] if len(names) == 1 else f"{len(names)} tasks"
+def unreachable_reason(away: Sequence[Task], down: Mapping[str, Node]) -> str:
+    """Returns a message about tasks whose nodes are down. It names the node of the first task."""
+    node = down[away[0].node_id]
+    names = one_or_count([short_name(task) for task in away if task.node_id == node.id], "task")
+    return f"the state of {names} is not known, because node {node.description.hostname or node.id} is down"
 
 
-def _with_counts(
-    progress: ServiceProgress, service: Service, tasks: Sequence[Task], down: Mapping[str, Node]
-) -> ServiceProgress:
-    counts = count_tasks(service, tasks, down)
-    outdated = counts.running - counts.stopping - counts.up_to_date
-    return replace(progress, running=counts.running, outdated=outdated, stopping=counts.stopping)
+def _awaits_only(away: Sequence[Task], status: ServiceStatus, service: Service, tasks: Sequence[Task]) -> bool:
+    """Returns whether a service waits only for `away`, which are its live tasks on nodes that are down.
 
-
-def _with_unreachable(
-    progress: ServiceProgress, service: Service, tasks: Sequence[Task], away: Sequence[Task], down: Mapping[str, Node]
-) -> ServiceProgress:
-    """Marks a WORKING service as UNREACHABLE if it waits only for tasks on nodes that are down.
-
-    `away` are the service's live tasks on such nodes. They keep their slots and are not replaced, so the wait can end.
-    In any other case, `progress` is returned unchanged.
+    Such tasks keep their slots and are not replaced, so the wait can end.
     """
-    if progress.status is not ServiceConvergence.WORKING:
-        return progress
     # An update replaces an outdated task even if its node is down, except in a global service, whose slot is the node.
     stay = {task.id for task in away if is_global(service) or is_current(task, service)}
-    others = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING and task.id not in stay]
-    settled = 0 if is_job(service) else progress.up_to_date  # A running task of a job has yet to complete.
-    if len(others) > settled:
-        return progress
-    node = down[away[0].node_id]
-    names = one_or_count([short_name(task) for task in away if task.node_id == node.id])
-    reason = f"the state of {names} is not known, because node {node.description.hostname or node.id} is down"
-    return replace(progress, status=ServiceConvergence.UNREACHABLE, reason=reason, failing_task="")
+    others = [task for task in tasks if is_live(task) and task.id not in stay]
+    settled = 0 if is_job(service) else up_to_date(status)  # A running task of a job has yet to complete.
+    return len(others) <= settled
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,38 +208,43 @@ def _sort_replicas(service: Service, tasks: Sequence[Task], down: Mapping[str, N
     return _Replicas(live, ended, current, running, done, exhausted)
 
 
-def _evaluate_replicas(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceProgress:
+def _evaluate_replicas(
+    service: Service, tasks: Sequence[Task], down: Mapping[str, Node], since_ms: int
+) -> ServiceStatus:
     replicas = _sort_replicas(service, tasks, down)
     counted = desired_tasks(service)
     desired = counted or 0
-    reason, failing = _main_reason(service, replicas.live, replicas.ended)
+    reason, failing = _main_reason(service, replicas.live, replicas.ended, since_ms)
     if counted == 0 and is_global(service):
         reason = _NO_ELIGIBLE_NODE
     if replicas.exhausted and not reason:
-        reason, failing = _permanent_failure(replicas.exhausted)
+        reason, failing = permanent_failure(replicas.exhausted)
     if counted is None:
-        status = ServiceConvergence.WORKING
+        state = WORKING
     elif update_state(service) == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
         is_broken = replicas.exhausted or any(_is_broken(task, replicas.ended) for task in replicas.live)
-        status = ServiceConvergence.FAILED if is_broken else ServiceConvergence.ROLLED_BACK
+        state = FAILED if is_broken else ROLLED_BACK
     elif awaits_promotion(service) and _is_canary_settled(service, replicas, desired):
         # `apply_dependencies` changes this to AWAITS_PROMOTION, but only after the canaries have been monitored.
-        status = ServiceConvergence.CONVERGED
+        state = CONVERGED
     else:
-        status = _status(service, replicas, desired)
+        state = _state(service, replicas, desired)
     serves_latest = replicas.running or not has_fallback(service)
-    return ServiceProgress(
-        name=service.spec.annotations.name,
+    return ServiceStatus(
+        name=name_of(service),
         desired=desired,
-        running=replicas.running,
-        restarts=sum(task.restart_count for task in replicas.current),
-        status=status,
+        restarts=_restarts(replicas.current, since_ms),
+        state=state,
         canaries=replicas.running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
-        failing_task=failing,
+        failing_task_id=failing,
         endpoint=_served_endpoint(service) if serves_latest else _stable_endpoint(service),
         is_idle=bool(service.idle_since_unix_ms),
     )
+
+
+def _restarts(tasks: Iterable[Task], since_ms: int) -> int:
+    return sum(task.restart_count for task in tasks if task.meta.created_at_unix_ms >= since_ms)
 
 
 def _served_endpoint(service: Service) -> Endpoint:
@@ -285,58 +297,57 @@ def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> b
     return len(stable) == wanted_stable
 
 
-def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
-    """Returns the progress of a job, which converges when every slot of its current run has completed."""
+def _evaluate_job(service: Service, tasks: Iterable[Task], since_ms: int) -> ServiceStatus:
+    """Returns the status of a job, which converges when every slot of its current run has completed."""
     run = current_run(service, tasks).values()
     active = [slot.task for slot in run if slot.state is SlotState.ACTIVE]
     failed = [slot.task for slot in run if slot.state is SlotState.FAILED]
     completed = sum(slot.state is SlotState.COMPLETED for slot in run)
     desired = desired_tasks(service)
-    status = ServiceConvergence.WORKING
+    state = WORKING
     if is_waiting(service):
-        status = ServiceConvergence.WAITING
+        state = WAITING
     elif active and all(is_unplaced(task) for task in active):
-        status = ServiceConvergence.UNPLACED
+        state = UNPLACED
     elif not active and desired is not None and completed + len(failed) >= desired:
-        status = ServiceConvergence.FAILED if failed else ServiceConvergence.CONVERGED
+        state = FAILED if failed else CONVERGED
     attempts = [task for slot in run for task in slot.attempts]
-    reason, failing = _permanent_failure(failed) if failed else _main_reason(service, active, attempts)
-    return ServiceProgress(
-        name=service.spec.annotations.name,
+    reason, failing = permanent_failure(failed) if failed else _main_reason(service, active, attempts, since_ms)
+    return ServiceStatus(
+        name=name_of(service),
         desired=desired or 0,
-        running=sum(task.status.state == TASK_STATE_RUNNING for task in active),
-        restarts=sum(slot.task.restart_count for slot in run),
-        status=status,
+        restarts=_restarts((slot.task for slot in run), since_ms),
+        state=state,
         reason=_NO_ELIGIBLE_NODE if desired == 0 and is_global(service) else reason,
-        failing_task=failing,
+        failing_task_id=failing,
         endpoint=_served_endpoint(service),
         completed=completed,
     )
 
 
-def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
+def permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     """Returns a failure message and the task's ID for the most recent of the tasks that will not be restarted."""
     last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
     why = _status_text(last)
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
-def _status(service: Service, replicas: _Replicas, desired: int) -> ServiceConvergence:
+def _state(service: Service, replicas: _Replicas, desired: int) -> ServiceStatus.State.ValueType:
     state = update_state(service)
     if state in _BY_UPDATE:
         return _BY_UPDATE[state]
     if is_waiting(service):
-        return ServiceConvergence.WAITING
+        return WAITING
     is_updating = state == UpdateState.UPDATE_STATE_UPDATING
     all_run = len(replicas.live) == len(replicas.current) == replicas.running
     is_settled = all_run and not is_updating and not has_canary(service)
     empty_slots = desired - replicas.running
     if is_settled and 0 <= empty_slots <= len(replicas.done):
-        return ServiceConvergence.CONVERGED
+        return CONVERGED
     is_final = is_settled and 0 <= empty_slots <= len(replicas.done) + len(replicas.exhausted)
     if replicas.exhausted and (is_final or has_canary(service)):
-        return ServiceConvergence.FAILED
-    return ServiceConvergence.UNPLACED if _lacks_only_nodes(service, replicas, desired) else ServiceConvergence.WORKING
+        return FAILED
+    return UNPLACED if _lacks_only_nodes(service, replicas, desired) else WORKING
 
 
 def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bool:
@@ -352,7 +363,7 @@ def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bo
     return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired
 
 
-def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:
+def _main_reason(service: Service, live: list[Task], ended: list[Task], since_ms: int) -> tuple[str, str]:
     """Returns the most useful explanation of why a service has not converged, and the ID of the failed task.
 
     Either string is empty if there is no explanation or no failed task.
@@ -360,20 +371,30 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     if is_waiting(service) and not has_paused_update(service):
         return service.rollout.wait.message, ""
     if update_state(service) in _BY_UPDATE:
-        failed = _newest_failure(ended, None)
+        failed = _newest_failure(task for task in ended if not was_lost(task))
         reason = service.rollout.update.message or "the update did not succeed"
-        is_paused = _BY_UPDATE[update_state(service)] is ServiceConvergence.PAUSED
+        is_paused = _BY_UPDATE[update_state(service)] == PAUSED
         # Name only the task that caused it: after a pause that task has the current spec, and after a rollback it has
         # the abandoned spec.
         if failed and failed.status.error and is_current(failed, service) == is_paused:
             reason += f" ({short_name(failed)} failed: {failed.status.error})"
         return reason, failed.id if failed else ""
     waiting = [task for task in live if task.status.state != TASK_STATE_RUNNING]
+    # Failures of earlier revisions are irrelevant.
+    return waiting_reason(waiting, [task for task in (*live, *ended) if is_current(task, service)], since_ms)
+
+
+def waiting_reason(waiting: Sequence[Task], history: Iterable[Task], since_ms: int) -> tuple[str, str]:
+    """Explains why tasks are not running yet, and returns the explanation and the ID of the failed task, if any.
+
+    The best explanation is a task in `history` that has failed in one of their slots since `since_ms`.
+    """
     if not waiting:
         return "", ""
     slots = {slot_of(task) for task in waiting}
-    # Failures of earlier revisions are irrelevant.
-    failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
+    failed = _newest_failure(
+        task for task in history if task.status.timestamp_unix_ms >= since_ms and slot_of(task) in slots
+    )
     # A task that was lost with its node does not explain why its replacement cannot be placed.
     is_old_news = failed is not None and failed.status.reason in _LOSSES and any(map(is_unplaced, waiting))
     if failed is not None and not is_old_news:
@@ -401,13 +422,8 @@ def _severity(task: Task) -> tuple[bool, bool, int]:
     return bool(task.status.error), is_unplaced(task), -task.status.state
 
 
-def _newest_failure(tasks: Iterable[Task], slots: set[Slot] | None) -> Task | None:
-    """Returns the latest failed task in the given slots, or in any slot if ``slots`` is None."""
-    failures = [
-        task
-        for task in tasks
-        if task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (slots is None or slot_of(task) in slots)
-    ]
+def _newest_failure(tasks: Iterable[Task]) -> Task | None:
+    failures = (task for task in tasks if task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED))
     return max(failures, key=lambda task: task.status.timestamp_unix_ms, default=None)
 
 
@@ -416,15 +432,3 @@ def short_name(task: Task) -> str:
     name = slot_name(task)
     stack = task.service_labels.get(NAMESPACE_LABEL, "")
     return name.removeprefix(f"{stack}_") if stack else name
-
-
-def evaluate_services(
-    services: Iterable[Service], tasks: Mapping[str, Sequence[Task]], down: Mapping[str, Node] = NONE_DOWN
-) -> dict[str, ServiceProgress]:
-    """Returns the progress of each service that is not being removed, by service name.
-
-    `tasks` maps a service's ID to its tasks.
-    """
-    desired = [service for service in services if not service.pending_delete]
-    ordered = sorted(desired, key=lambda service: service.spec.annotations.name)
-    return {each.spec.annotations.name: evaluate_service(each, tasks.get(each.id, ()), down) for each in ordered}

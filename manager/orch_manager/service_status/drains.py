@@ -1,0 +1,217 @@
+"""Decides when a drain has finished: each task that had to leave has stopped, and has a healthy replacement.
+
+Nothing else about a service matters to a drain, such as a paused update or a crash in another slot. A drain has no
+record, so the tasks that have left are found in the task history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+from orch_manager.service_status.goals import Goal, Observed
+from orch_manager.service_status.pods import blocked_members
+from orch_manager.service_status.rollout_progress import crash_loop_reason
+from orch_manager.service_status.states import (
+    CONVERGED,
+    FAILED,
+    UNPLACED,
+    UNREACHABLE,
+    WORKING,
+    set_state,
+)
+from orch_manager.service_status.task_progress import (
+    permanent_failure,
+    unreachable_reason,
+    waiting_reason,
+    waiting_to_stop,
+)
+from orch_manager.state.queries import name_of
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_standalone, monitor_ms
+from orch_model.services.revisions import is_waiting
+from orch_model.services.slot_health import (
+    WORKING_CLASSES,
+    SlotClass,
+    SlotCriteria,
+    SlotHealth,
+    classify_slot,
+    is_live,
+    tasks_by_slot,
+)
+from orch_model.services.task_counts import count_tasks, is_on_node
+from orch_model.services.vacancies import is_unplaced
+from orch_proto import defaults
+from orch_proto.control_pb2 import ServiceStatus
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, TASK_STATE_RUNNING, TASK_STATE_SHUTDOWN
+
+
+def leaving_tasks(on_nodes: Iterable[Task], tasks_of: Callable[[str], Sequence[Task]]) -> list[Task]:
+    """Returns the tasks that a drain must wait for, because they have not stopped or their replacement has not run.
+
+    Args:
+        on_nodes: all tasks of the drained nodes, including finished tasks.
+        tasks_of: returns all tasks of the service with an ID.
+    """
+
+    def is_replaced(old: Task) -> bool:
+        later = [task for task in tasks_of(old.service_id) if _created(task) > _created(old)]
+        successors = [task for task in later if task.slot == old.slot] or later
+        if not successors:
+            return old.HasField("job_iteration")
+        return any(task.running_since_unix_ms for task in successors)
+
+    def is_leaving(task: Task) -> bool:
+        if is_on_node(task):
+            return True
+        # The task of a global service has no slot, and gets no replacement on another node.
+        return bool(task.slot) and task.status.state == TASK_STATE_SHUTDOWN and not is_replaced(task)
+
+    return [task for task in on_nodes if not is_standalone(task) and is_leaving(task)]
+
+
+class DrainGoal(Goal):
+    """The goal of a drain: the nodes' tasks must have stopped, and their replacements must be healthy.
+
+    Args:
+        node_ids: the IDs of the drained nodes.
+        leaving: the result of `leaving_tasks`.
+        since_ms: when the drain began. Earlier crashes are ignored.
+    """
+
+    def __init__(self, node_ids: Collection[str], leaving: Sequence[Task], since_ms: int) -> None:
+        super().__init__({task.service_name for task in leaving}, since_ms)
+        self._node_ids = frozenset(node_ids)
+        self._leaving = leaving
+
+    def evaluate(self, observed: Observed) -> list[ServiceStatus]:
+        """Returns the status of each service that must leave the drained nodes, ordered by name."""
+        found = {name_of(service): self._status(service, observed) for service in observed.services}
+        found |= blocked_members(observed.services, found)
+        return list(found.values())
+
+    def monitor_period_ms(self, service: Service) -> int:
+        """Returns how long a replacement without a health check must run. Its revision has been tried before."""
+        return min(monitor_ms(service.spec.update), defaults.UPDATE_MONITOR_MS)
+
+    def concerns(self, task: Task) -> bool:
+        """Returns whether a task is on a drained node."""
+        return task.node_id in self._node_ids
+
+    def must_stop(self, task: Task) -> bool:
+        """Returns whether a task is on a drained node, where stopping it is the purpose of the change."""
+        return self.concerns(task)
+
+    def _status(self, service: Service, observed: Observed) -> ServiceStatus:
+        tasks = observed.tasks[service.id]
+        # A global service only has to stop, so its tasks on other nodes are not counted.
+        counts = count_tasks(
+            service, list(filter(self.concerns, tasks)) if is_global(service) else tasks, observed.down
+        )
+        desired = 0 if is_global(service) else len({task.slot for task in tasks if is_live(task)})
+        status = ServiceStatus(name=name_of(service), desired=desired, running=counts.running, stopping=counts.stopping)
+        if service.reconcile_error:
+            set_state(status, FAILED, service.reconcile_error)
+            return status
+        replacements = self._replacements(service, observed)
+        slots = {slot.task.slot for slot in replacements if slot is not None}
+        history = [task for task in tasks if task.slot in slots]
+        self._crashes.report(status, service, history)
+        self._judge(status, service, replacements, history, observed)
+        left = [task for task in tasks if self.concerns(task) and is_on_node(task)]
+        if stopping := [task for task in left if task.node_id not in observed.down]:
+            # In a graceful replacement, the old task waits for the new task, so keep the reason why the new task is not
+            # running yet.
+            if status.reason and all(task.graceful_replacement_since_unix_ms for task in stopping):
+                status.state = WORKING
+            else:
+                set_state(status, WORKING, waiting_to_stop(stopping))
+        elif away := list(filter(is_live, left)):
+            set_state(status, UNREACHABLE, unreachable_reason(away, observed.down))
+        elif status.state == CONVERGED and not desired:
+            status.reason = "stopped"
+        return status
+
+    def _judge(
+        self,
+        status: ServiceStatus,
+        service: Service,
+        replacements: Sequence[SlotHealth | None],
+        history: Sequence[Task],
+        observed: Observed,
+    ) -> None:
+        """Sets a service's state from the replacements of its tasks, with the worst replacement as the reason."""
+        unwell = [slot for slot in replacements if slot is not None and slot.kind not in WORKING_CLASSES]
+        away = [slot.task for slot in unwell if slot.kind is SlotClass.UNREACHABLE]
+        waiting = [slot.task for slot in unwell if slot.task.status.state != TASK_STATE_RUNNING]
+        if looping := [slot for slot in unwell if slot.kind is SlotClass.CRASH_LOOPING]:
+            set_state(status, FAILED, *crash_loop_reason(looping[0].crashed))
+        elif exhausted := [slot.task for slot in unwell if slot.kind is SlotClass.FAILED]:
+            set_state(status, FAILED, *permanent_failure(exhausted))
+        elif None in replacements:
+            set_state(status, WORKING, "")
+        elif not unwell:
+            set_state(status, CONVERGED, "")
+        elif len(away) == len(unwell):
+            set_state(status, UNREACHABLE, unreachable_reason(away, observed.down))
+        elif waiting:
+            lacks_only_nodes = all(is_unplaced(slot.task) or slot.kind is SlotClass.UNREACHABLE for slot in unwell)
+            set_state(
+                status, UNPLACED if lacks_only_nodes else WORKING, *waiting_reason(waiting, history, self.since_ms)
+            )
+        else:
+            period_s = self.monitor_period_ms(service) / 1000
+            set_state(status, WORKING, f"checking that new tasks stay up for {period_s:g} s")
+
+    def _replacements(self, service: Service, observed: Observed) -> list[SlotHealth | None]:
+        """Classifies the replacements of a service's leaving tasks. None stands for one that has yet to be created."""
+        period_ms = self.monitor_period_ms(service)
+
+        def is_steady(task: Task) -> bool:
+            is_healthy = task.status.health.state == HEALTH_STATE_HEALTHY and not task.restart_count
+            return is_healthy or observed.now_ms >= task.running_since_unix_ms + period_ms
+
+        def was_restarting(old: Task) -> bool:
+            has_lasted = 0 < old.running_since_unix_ms <= self.since_ms - period_ms
+            return old.restart_count > 0 and not has_lasted
+
+        criteria = SlotCriteria(observed.down.__contains__, is_steady=is_steady, is_crash_loop=_is_crash_loop)
+        elsewhere = tasks_by_slot(task for task in observed.tasks[service.id] if not self.concerns(task))
+        # A task that was already crashing need only stop, because the drain cannot be expected to repair it.
+        leaving = [
+            old for old in self._leaving if old.service_id == service.id and old.slot and not was_restarting(old)
+        ]
+        found: list[SlotHealth | None] = []
+        has_empty_slot = False
+        for old in leaving:
+            later = [task for task in elsewhere.get(old.slot, ()) if _created(task) >= _created(old)]
+            # A canary may share the slot, so prefer the tasks of the old task's revision.
+            same = [task for task in later if task.spec_version == old.spec_version]
+            slot = classify_slot(same if any(map(is_live, same)) else later, service, criteria)
+            if slot is None:
+                has_empty_slot = True
+            else:
+                found.append(slot)
+        if has_empty_slot and not (is_job(service) or is_waiting(service) or service.pending_delete):
+            found += _refills(service, elsewhere, criteria)
+        return found
+
+
+def _refills(service: Service, slots: Mapping[Slot, list[Task]], criteria: SlotCriteria) -> list[SlotHealth | None]:
+    """Classifies the new tasks that may replace a task whose own slot is empty, with None if any is still missing.
+
+    A task that is never restarted leaves its slot empty, and the orchestrator then fills the lowest empty slot.
+    """
+    found = list(filter(None, (classify_slot(tasks, service, criteria) for tasks in slots.values())))
+    new: list[SlotHealth | None] = [slot for slot in found if is_live(slot.task) and not slot.task.restart_count]
+    return new if len(found) >= (desired_tasks(service) or 0) else [*new, None]
+
+
+def _is_crash_loop(task: Task) -> bool:
+    """Returns whether a restarted task follows a second crash, or has too long a restart delay to wait for."""
+    is_delayed = task.desired_state < TASK_STATE_RUNNING
+    delay_ms = task.not_before_unix_ms - _created(task) if is_delayed else 0
+    return task.restart_count > 1 or delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
+
+
+def _created(task: Task) -> int:
+    return task.meta.created_at_unix_ms
