@@ -23,6 +23,16 @@ _MARKS: Final = {
     **dict.fromkeys((ServiceConvergence.CONVERGED, ServiceConvergence.AWAITS_PROMOTION), "✔"),
     **dict.fromkeys((ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK), "✘"),
 }
+#: The states whose reason is an error. The command prints it when the wait ends, so progress lines leave it out.
+_UNSUCCESSFUL: Final = (
+    ServiceConvergence.FAILED,
+    ServiceConvergence.PAUSED,
+    ServiceConvergence.ROLLING_BACK,
+    ServiceConvergence.ROLLED_BACK,
+    ServiceConvergence.BLOCKED,
+    ServiceConvergence.UNPLACED,
+    ServiceConvergence.UNREACHABLE,
+)
 #: The image download that each service waits for, by service name.
 Transfers = Mapping[str, TaskTransfer]
 _NO_TRANSFERS: Final[Transfers] = {}
@@ -44,10 +54,7 @@ class DeployProgress:
         """Shows the current progress of the services. The base class shows nothing."""
 
     def notify(self, text: str) -> None:
-        """Prints a notice, such as that the connection was lost or restored.
-
-        Any progress that was shown before the notice is out of date.
-        """
+        """Prints a notice, such as that the connection was lost or restored."""
         print(f"orch: {text}", file=self._stream)
 
     def _short_name(self, service: ServiceProgress) -> str:
@@ -69,6 +76,8 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
     """Returns a short description of what a service is doing."""
     if pull := transfers.get(service.name):
         return f"{pull.node}: {describe_transfer(pull.transfer)}"
+    if service.status in _UNSUCCESSFUL:
+        return service.state
     if service.completed is not None and service.desired:
         return service.reason or (f"{service.running} running" if service.running else service.state)
     if service.status is ServiceConvergence.CONVERGED:
@@ -116,6 +125,7 @@ class PlainProgress(DeployProgress):
     """Shows a deploy's progress as a log of timestamped lines, for CI and other non-terminal output.
 
     Results and failures are printed at once. Intermediate states are rate-limited, so only those that last are printed.
+    A task's error is left out, because the command reports it once when the wait ends, in its error or in a warning.
     """
 
     def __init__(self, stack: str, stream: TextIO) -> None:
@@ -125,6 +135,8 @@ class PlainProgress(DeployProgress):
         #: update.
         self._started_s: float | None = None
         self._last_line_s = 0.0
+        #: The (service name, task error) of each failure that has had a line.
+        self._failures: set[tuple[str, str]] = set()
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
@@ -139,8 +151,12 @@ class PlainProgress(DeployProgress):
         waited_s = elapsed_s - self._started_s
         for service in services:
             description = _describe(service, transfers)
+            if service.error:
+                description = description.replace(f": {service.error}", "")
             if waited_s < self._due_s(service, description):
                 continue
+            if service.failing_task:
+                self._failures.add((service.name, service.error))
             self._shown[service.name] = _Line(service, description, waited_s)
             self._last_line_s = waited_s
             parts = [_counts(service)]
@@ -152,9 +168,8 @@ class PlainProgress(DeployProgress):
             print(f"{line} ({format_elapsed(elapsed_s)})", file=self._stream, flush=True)
 
     def notify(self, text: str) -> None:
-        """Prints a notice with a timestamp, and forgets what was shown, so that all services are printed again."""
+        """Prints a notice with a timestamp."""
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
-        self._shown.clear()
 
     def _due_s(self, service: ServiceProgress, description: str) -> float:
         """Returns when a service's current state should be logged, in seconds since the wait began.
@@ -166,11 +181,11 @@ class PlainProgress(DeployProgress):
         last = self._shown.get(service.name)
         is_result = service.status not in (ServiceConvergence.WORKING, ServiceConvergence.WAITING)
         is_converged = service.status is ServiceConvergence.CONVERGED
+        is_new_failure = service.failing_task and (service.name, service.error) not in self._failures
         if last is None:
-            return 0 if is_result or service.failing_task else FIRST_LINE_S
+            return 0 if is_result or is_new_failure else FIRST_LINE_S
         stays_paused = service.status is last.service.status is ServiceConvergence.PAUSED
-        is_new_failure = not stays_paused and service.failing_task not in ("", last.service.failing_task)
-        if is_new_failure or (is_result and service.status is not last.service.status):
+        if (is_new_failure and not is_result) or (is_result and service.status is not last.service.status):
             return 0
         has_changed = description != last.description or _counts(service) != _counts(last.service)
         if has_changed and not stays_paused:
@@ -225,9 +240,8 @@ class JsonProgress(DeployProgress):
                 print(json.dumps(record, ensure_ascii=False), file=self._stream, flush=True)
 
     def notify(self, text: str) -> None:
-        """Prints a notice as a JSON line. The next update then prints all services again."""
+        """Prints a notice as a JSON line."""
         print(json.dumps({"stack": self._stack, "notice": text}), file=self._stream, flush=True)
-        self._shown.clear()
 
 
 class TerminalProgress(DeployProgress):

@@ -73,7 +73,7 @@ def test_a_deploy_that_takes_too_long_has_status_2(tmp_path: Path) -> None:
         assert result.status == 2
         if "db.1 failed" in result.err:
             break
-    assert "db.1 failed: task: non-zero exit (3)" in result.err
+    assert result.err.count("db.1 failed: task: non-zero exit (3)") == 1
     assert "out of cheese" in result.err
     assert "orch stack ps shop" in result.err
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import io
 from contextlib import closing
+from dataclasses import replace
 from operator import itemgetter
 
 import pytest
@@ -179,6 +180,30 @@ def test_plain_progress_omits_states_that_do_not_last() -> None:
     assert stream.getvalue().count("db 2/2 running (0 up to date), waits") == 2
     plain.update([ServiceProgress("shop_db", 2, 1, 0, working, "db.1 failed", "task")], 64)
     assert "db.1 failed" in stream.getvalue()
+
+
+def test_plain_progress_leaves_errors_to_the_end_of_the_command() -> None:
+    """Three replicas that fail in the same way take one line. The command's final message has their error."""
+    stream = io.StringIO()
+    plain = PlainProgress("shop", stream)
+    for slot in (1, 2, 3):
+        reason = f"web.{slot} failed: exit 3"
+        service = ServiceProgress("shop_web", 3, 0, 0, ServiceConvergence.WORKING, reason, f"t{slot}", error="exit 3")
+        plain.update([service], slot)
+    plain.update([replace(service, status=ServiceConvergence.FAILED)], 4)
+    lines = [line[9:].partition(" (")[0] for line in stream.getvalue().splitlines()]
+    assert lines == ["web 0/3 running, web.1 failed", "web 0/3 running, failed"]
+
+
+@pytest.mark.parametrize("display", [PlainProgress, JsonProgress])
+def test_nothing_is_printed_again_after_a_reconnection(display: type[PlainProgress | JsonProgress]) -> None:
+    """The notice is the only new line."""
+    stream = io.StringIO()
+    progress = display("", stream)
+    progress.update(STEPS[2], 1)
+    progress.notify("reconnected")
+    progress.update(STEPS[2], 2)
+    assert len(stream.getvalue().splitlines()) == 2
 
 
 def test_json_progress_is_one_object_per_change() -> None:
