@@ -1484,6 +1484,7 @@ class TaskCounts(_message.Message):
     STOPPING_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     JOB_SLOTS_FIELD_NUMBER: _builtins.int
+    COMPLETED_FIELD_NUMBER: _builtins.int
     running: _builtins.int
     """Running tasks on reachable nodes, of any revision, including those that are stopping."""
     up_to_date: _builtins.int
@@ -1492,6 +1493,8 @@ class TaskCounts(_message.Message):
     """The running tasks that have been told to stop."""
     unreachable: _builtins.int
     """Tasks that should run, but whose node is down."""
+    completed: _builtins.int
+    """For other services: the replicas that have exited with code 0, and that the restart policy does not restart."""
     @_builtins.property
     def job_slots(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """For a job: the number of slots of its current run in each state ("active", "retry", "completed" or "failed")."""
@@ -1504,10 +1507,11 @@ class TaskCounts(_message.Message):
         stopping: _builtins.int = ...,
         unreachable: _builtins.int = ...,
         job_slots: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        completed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job_slots", b"job_slots", "running", b"running", "stopping", b"stopping", "unreachable", b"unreachable", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "job_slots", b"job_slots", "running", b"running", "stopping", b"stopping", "unreachable", b"unreachable", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,8 +104,11 @@ def _counts(service: ServiceProgress, *, is_brief: bool = False) -> str:
 
     `is_brief` omits the word ``running`` or ``completed``.
     """
-    if service.completed is not None:
-        return f"{service.completed}/{service.desired}" + ("" if is_brief else " completed")
+    completed = service.completed
+    if 0 < service.desired == service.slots.get("completed"):  # A one-shot service has finished, like a job.
+        completed = service.desired
+    if completed is not None:
+        return f"{completed}/{service.desired}" + ("" if is_brief else " completed")
     text = f"{service.running}/{service.desired}" + ("" if is_brief else " running")
     if service.canaries:
         return f"{text} ({service.canaries} canary)"

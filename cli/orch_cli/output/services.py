@@ -63,7 +63,7 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
         failed = f", {counts[SlotState.FAILED]} failed" if counts[SlotState.FAILED] else ""
         completed = f"{counts[SlotState.COMPLETED]}/{desired_tasks(service) or 0} completed"
         return f"{running}/{counts[SlotState.ACTIVE]} ({completed}{failed}){suffix}"
-    return f"{running}/{desired_tasks(service) or 0}{suffix}"
+    return f"{running}/{max((desired_tasks(service) or 0) - counted.completed, 0)}{suffix}"
 
 
 def _remarks(service: Service, counted: TaskCounts) -> Iterator[str]:
@@ -85,6 +85,8 @@ def _task_notes(service: Service, counted: TaskCounts) -> Iterator[str]:
             yield f"{counted.up_to_date} up to date"
         if service.idle_since_unix_ms:
             yield "idle"
+    if counted.completed:
+        yield f"{counted.completed} completed"
     if service.is_pending_removal:
         yield "pending removal"
     if counted.stopping:

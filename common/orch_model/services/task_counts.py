@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Iterable
 
 from orch_model.services.job_completions import count_slots
-from orch_model.services.modes import is_job
+from orch_model.services.modes import is_job, is_standalone
 from orch_model.services.revisions import belongs_to
+from orch_model.services.vacancies import not_restarted
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
-from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_RUNNING
+from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_RUNNING, TASK_STATE_SHUTDOWN
 
 
 def down_nodes(nodes: Iterable[Node]) -> dict[str, Node]:
@@ -28,7 +29,7 @@ def is_stopping(task: Task) -> bool:
 
 
 def count_tasks(service: Service, tasks: Collection[Task], down: Container[str]) -> TaskCounts:
-    """Counts how many of a service's tasks are running, up to date, stopping and unreachable.
+    """Counts how many of a service's tasks are running, up to date, stopping, unreachable and completed.
 
     `down` contains the IDs of the nodes that are down. For a job, the slots of its current run are counted by state
     too.
@@ -45,4 +46,9 @@ def count_tasks(service: Service, tasks: Collection[Task], down: Container[str])
     counts = TaskCounts(running=running, up_to_date=up_to_date, stopping=stopping, unreachable=unreachable)
     if is_job(service) and not service.reconcile_error:
         counts.job_slots.update({state.value: count for state, count in count_slots(service, tasks).items()})
+    elif not is_job(service) and not is_standalone(service):
+        live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
+        ended = [task for task in tasks if task.desired_state == TASK_STATE_SHUTDOWN]
+        completed, _ = not_restarted(service, live, ended)
+        counts.completed = len(completed)
     return counts

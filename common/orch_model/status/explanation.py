@@ -304,7 +304,7 @@ def _state(snapshot: Snapshot, task: Task) -> str:
 
 
 def _service_state(snapshot: Snapshot, service: Service) -> str:
-    running = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down).running
+    counts = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down)
     if is_leaving(service):
         return (
             "is being removed"
@@ -322,7 +322,9 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
     if is_job(service):
         done = count_slots(service, snapshot.tasks_by_service[service.id])[SlotState.COMPLETED]
         return f"has completed {done} of {counted(desired_tasks(service) or 0, 'task')}"
-    return f"has {running} of {counted(desired_tasks(service) or 0, 'replica')} running"
+    replicas = counted(desired_tasks(service) or 0, "replica")
+    completed = f", and {counts.completed} completed" if counts.completed else ""
+    return f"has {counts.running} of {replicas} running{completed}"
 
 
 def _dormant_state(service: Service) -> str:

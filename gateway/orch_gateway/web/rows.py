@@ -276,6 +276,11 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         mode = spec.mode.WhichOneof("mode") or "replicated"
         desired = desired_tasks(service) or 0
         ports = service.endpoint.ports or spec.endpoint.ports
+    completed = None
+    if is_job(service):
+        completed = count_slots(service, tasks)[SlotState.COMPLETED]
+    elif 0 < desired <= counts.completed:  # A one-shot service that has finished is shown like a job.
+        completed = counts.completed
     return {
         "name": spec.annotations.name,
         "stack": spec.annotations.labels.get(NAMESPACE_LABEL, "") if service.stack_id else "",
@@ -288,7 +293,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
         "dormantReplicas": spec.mode.replicated.replicas if is_dormant(service) else 0,
         "running": counts.running - counts.stopping,
         "upToDate": counts.up_to_date,
-        "completed": count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else None,
+        "completed": completed,
         "update": "canary" if awaits_promotion(service) else state,
         "canaryFailure": promotion_refusal(service),
         "updateMessage": update.message,

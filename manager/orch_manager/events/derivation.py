@@ -84,7 +84,7 @@ _UPDATES: Final = {
     types.UPDATE_STATE_ROLLBACK_COMPLETED: (SUCCESS, "rollback completed"),
 }
 _FAILURES: Final = {
-    objects.CAUSE_CRASH_LOOP: "its tasks keep crashing",
+    objects.CAUSE_CRASH_LOOP: "its tasks keep failing",
     objects.CAUSE_NOT_RESTARTED: "a task failed, and its restart policy allows no more attempts",
     objects.CAUSE_OVERDUE: "a task did not start in time",
 }

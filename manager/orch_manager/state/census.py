@@ -11,7 +11,6 @@ from orch_manager.store.store import Store
 from orch_model.services.modes import is_standalone
 from orch_model.services.standalone_runs import should_run
 from orch_model.services.task_counts import count_tasks, down_nodes
-from orch_model.services.vacancies import not_restarted
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Node, Service, Task
 
@@ -75,21 +74,11 @@ class Census:
 def _count(service: Service, tasks: Sequence[Task], down: Container[str]) -> ServiceCensus:
     pending = (task for task in tasks if task.status.state <= task_states.PENDING and task_states.should_run(task))
     running = (task for task in tasks if task.status.state == task_states.RUNNING)
+    counts = count_tasks(service, tasks, down)
     return ServiceCensus(
-        count_tasks(service, tasks, down),
+        counts,
         Counter(task_states.state_name(task.status.state) for task in tasks),
         min((task.meta.created_at_unix_ms for task in pending), default=None),
-        _at_rest(service, tasks),
+        int(not should_run(tasks)) if is_standalone(service) else counts.completed,
         frozenset(task.node_id for task in running if task.node_id not in down),
     )
-
-
-def _at_rest(service: Service, tasks: Sequence[Task]) -> int:
-    if is_standalone(service):
-        return int(not should_run(tasks))
-    completed, _ = not_restarted(
-        service,
-        [task for task in tasks if task_states.should_run(task)],
-        [task for task in tasks if task.desired_state == task_states.SHUTDOWN],
-    )
-    return len(completed)

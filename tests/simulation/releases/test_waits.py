@@ -14,6 +14,7 @@ from orch_cli.output.tasks import task_reason
 from orch_docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
+from orch_manager.state import task_states
 from orch_model.services.rollouts import update_state
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
@@ -96,6 +97,18 @@ def test_lists_and_docker_see_programs_that_are_stopping() -> None:
             assert (counted_by_docker(cluster), cluster.web.rollout.update.completed_at_unix_ms) == (0, 0)
             await asyncio.sleep(10)
             assert (counted_by_docker(cluster), update_state(cluster.web)) == (1, UPDATE_STATE_COMPLETED)
+
+    run(scenario())
+
+
+def test_a_replica_that_has_completed_is_not_missing() -> None:
+    """A one-shot service does not look broken once it has done its work."""
+
+    async def scenario() -> None:
+        async with deployed(shop(NEVER_RESTARTS)) as cluster:
+            cluster.agents[0].end_programs(task_states.COMPLETE)
+            await asyncio.sleep(5)
+            assert listed(cluster) == ("2/2 (1 completed)", 2)
 
     run(scenario())
 

@@ -434,7 +434,7 @@ def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path)
         assert web.meta.created_at_unix_ms >= db.status.timestamp_unix_ms
         wait_for(lambda: clean.orch("logs", "--raw", web.id).stdout.split()[1:], "the schema")  # noqa: B023 -- called at once
         assert clean.orch("logs", "--raw", web.id).stdout.split() == [version, version]
-    assert "0/1" in clean.orch("service", "ls", "--filter", "name=order_migrate").stdout
+    assert "0/0 (1 completed)" in clean.orch("service", "ls", "--filter", "name=order_migrate").stdout
     clean.orch("stack", "rm", "order")
     wait_for(lambda: clean.orch("volume", "rm", "order_shared", ok=False).status == 0, "the volume's removal")
 
