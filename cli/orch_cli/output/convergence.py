@@ -27,7 +27,6 @@ _MARKS: Final = {
 _UNSUCCESSFUL: Final = (
     ServiceConvergence.FAILED,
     ServiceConvergence.PAUSED,
-    ServiceConvergence.ROLLING_BACK,
     ServiceConvergence.ROLLED_BACK,
     ServiceConvergence.BLOCKED,
     ServiceConvergence.UNPLACED,

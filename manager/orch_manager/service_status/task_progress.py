@@ -97,7 +97,7 @@ def evaluate_service(
         is_known = service.job_status.next_due_unix_ms or is_suspended(service)
         state = CONVERGED if is_known else WORKING
         return ServiceStatus(name=name_of(service), state=state, reason=describe_schedule(service), is_scheduled=True)
-    if service.rollout.is_skipped and update_state(service) not in _BY_UPDATE:
+    if service.rollout.is_skipped and not service.rollout.wait.migrations and update_state(service) not in _BY_UPDATE:
         status = ServiceStatus(name=name_of(service), state=CONVERGED, is_skipped=True)
     elif is_job(service):
         status = _evaluate_job(service, tasks, since_ms)
