@@ -19,6 +19,7 @@ from orch_model.ingress.options import ROUTE_OPTIONS, SECRET
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.renamed_keys import all_names
 from orch_model.services.pods import SERVICE_PREFIX, sidecar_target
+from orch_model.services.update_defaults import as_written
 from orch_model.volumes.policies import record_name
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto import types_pb2 as types
@@ -112,6 +113,7 @@ class _Writer:
             key += "-2"
 
     def _service(self, spec: ServiceSpec) -> _Table:
+        spec = as_written(spec)
         task = spec.task
         container = task.container
         table = {"image": container.image, **_table(spec)}

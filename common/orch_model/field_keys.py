@@ -12,7 +12,7 @@ INTERNAL_FIELDS: Final = frozenset(
     (
         "args_set", "entrypoint_set", "image_digest", "digest", "image_architecture", "platforms_from_image",
         "secret_id", "config_id", "force_update", "delay_remainder_ns", "create_on_only_node", "node_id",
-        "pod_revision", "image_platforms",
+        "pod_revision", "image_platforms", "inferred",
         "certificate_id", "basic_auth_id", "team_constraints",
         "disable_encryption", "disable_ipv6", "has_ipv6_by_default",
     )

@@ -13,8 +13,6 @@ services:
       start_period: 10s
     deploy:
       replicas: 2
-      update_config:
-        order: start-first
 
   watch:
     image: busybox:1.37

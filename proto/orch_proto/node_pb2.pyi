@@ -501,13 +501,13 @@ class ImageResolveCall(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
     DESCRIBE_FIELD_NUMBER: _builtins.int
-    WITH_PORTS_FIELD_NUMBER: _builtins.int
+    WITH_CONFIG_FIELD_NUMBER: _builtins.int
     KNOWN_DIGEST_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     describe: _builtins.bool
     """Also return the manifest's descriptor and the platforms, which can take another request."""
-    with_ports: _builtins.bool
-    """Also return the ports that the image exposes. Not together with `describe`."""
+    with_config: _builtins.bool
+    """Also return the ports and volumes that the image declares. Not together with `describe`."""
     known_digest: _builtins.str
     """With `describe`: a digest, as in "sha256:…", whose platforms the caller already knows. If the reference resolves to
     it, the platforms are not looked up.
@@ -522,12 +522,12 @@ class ImageResolveCall(_message.Message):
         reference: _builtins.str = ...,
         login: Global___RegistryLogin | None = ...,
         describe: _builtins.bool = ...,
-        with_ports: _builtins.bool = ...,
+        with_config: _builtins.bool = ...,
         known_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "known_digest", b"known_digest", "login", b"login", "reference", b"reference", "with_ports", b"with_ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "known_digest", b"known_digest", "login", b"login", "reference", b"reference", "with_config", b"with_config"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -568,6 +568,7 @@ class ImageResolveResult(_message.Message):
     MANIFEST_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
     EXPOSED_PORTS_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
     pinned_reference: _builtins.str
     """The reference pinned to its digest, such as "docker.io/library/web@sha256:…"."""
     @_builtins.property
@@ -578,6 +579,10 @@ class ImageResolveResult(_message.Message):
     def exposed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ports that the image exposes, such as "80/tcp"."""
 
+    @_builtins.property
+    def volumes(self) -> Global___ImageVolumes:
+        """Absent if the node has not looked them up."""
+
     def __init__(
         self,
         *,
@@ -585,14 +590,37 @@ class ImageResolveResult(_message.Message):
         manifest: Global___ManifestDescriptor | None = ...,
         platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
         exposed_ports: _abc.Iterable[_builtins.str] | None = ...,
+        volumes: Global___ImageVolumes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exposed_ports", b"exposed_ports", "manifest", b"manifest", "pinned_reference", b"pinned_reference", "platforms", b"platforms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exposed_ports", b"exposed_ports", "manifest", b"manifest", "pinned_reference", b"pinned_reference", "platforms", b"platforms", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImageResolveResult: _TypeAlias = ImageResolveResult  # noqa: Y015
+
+@_typing.final
+class ImageVolumes(_message.Message):
+    """The paths in an image's VOLUME instructions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATHS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageVolumes: _TypeAlias = ImageVolumes  # noqa: Y015
 
 @_typing.final
 class LocalVolume(_message.Message):

@@ -1136,6 +1136,37 @@ class CanaryConfig(_message.Message):
 Global___CanaryConfig: _TypeAlias = CanaryConfig  # noqa: Y015
 
 @_typing.final
+class InferredSettings(_message.Message):
+    """The settings that a deploy has inferred, because the stack file leaves them out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UPDATE_ORDER_FIELD_NUMBER: _builtins.int
+    UPDATE_FAILURE_ACTION_FIELD_NUMBER: _builtins.int
+    ROLLBACK_ORDER_FIELD_NUMBER: _builtins.int
+    QUALIFIES_FIELD_NUMBER: _builtins.int
+    update_order: _builtins.bool
+    update_failure_action: _builtins.bool
+    rollback_order: _builtins.bool
+    qualifies: _builtins.bool
+    """Whether the service qualifies for the safe update defaults, even if the file overrides them all."""
+    def __init__(
+        self,
+        *,
+        update_order: _builtins.bool = ...,
+        update_failure_action: _builtins.bool = ...,
+        rollback_order: _builtins.bool = ...,
+        qualifies: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["qualifies", b"qualifies", "rollback_order", b"rollback_order", "update_failure_action", b"update_failure_action", "update_order", b"update_order"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InferredSettings: _TypeAlias = InferredSettings  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1152,6 +1183,7 @@ class ServiceSpec(_message.Message):
     STANDALONE_STATE_FIELD_NUMBER: _builtins.int
     IDLE_AFTER_MS_FIELD_NUMBER: _builtins.int
     LISTEN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    INFERRED_FIELD_NUMBER: _builtins.int
     standalone_state: _types_pb2.TaskState.ValueType
     """Standalone containers only: READY (created), RUNNING (started) or SHUTDOWN (stopped)."""
     idle_after_ms: _builtins.int
@@ -1182,6 +1214,10 @@ class ServiceSpec(_message.Message):
     def schedule(self) -> Global___ScheduleConfig: ...
     @_builtins.property
     def canary(self) -> Global___CanaryConfig: ...
+    @_builtins.property
+    def inferred(self) -> Global___InferredSettings:
+        """Which update and rollback settings the manager has chosen in a deploy (decision 117)."""
+
     def __init__(
         self,
         *,
@@ -1198,10 +1234,11 @@ class ServiceSpec(_message.Message):
         standalone_state: _types_pb2.TaskState.ValueType = ...,
         idle_after_ms: _builtins.int = ...,
         listen_timeout_ms: _builtins.int | None = ...,
+        inferred: Global___InferredSettings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms", "annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "listen_timeout_ms", b"listen_timeout_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms", "annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "inferred", b"inferred", "listen_timeout_ms", b"listen_timeout_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms", "annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "listen_timeout_ms", b"listen_timeout_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms", "annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "idle_after_ms", b"idle_after_ms", "inferred", b"inferred", "listen_timeout_ms", b"listen_timeout_ms", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__listen_timeout_ms: _TypeAlias = _typing.Literal["listen_timeout_ms"]  # noqa: Y015
     _WhichOneofArgType__listen_timeout_ms: _TypeAlias = _typing.Literal["_listen_timeout_ms", b"_listen_timeout_ms"]  # noqa: Y015

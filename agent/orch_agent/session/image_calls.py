@@ -11,7 +11,7 @@ from orch_agent.worker.in_use import InUse
 from orch_images import reference
 from orch_images.model import ImageInfo, write_config
 from orch_images.registry.credentials import to_login
-from orch_images.registry.pull import describe, exposed_ports, resolve
+from orch_images.registry.pull import describe, remote_config, resolve
 from orch_images.selection import offered_platforms
 from orch_images.store import ImageStore
 from orch_model.images.platforms import ImagePlatform
@@ -97,14 +97,20 @@ class ImageCalls:
 def resolve_in_registry(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
     """Asks the registry for an image reference's current digest, and returns the reference pinned to it.
 
-    If the call asks for them, the result also has the exposed ports, or the manifest and the platforms. Blocks on the
-    network.
+    If the call asks for them, the result also has the exposed ports and the volumes, or the manifest and the
+    platforms. Blocks on the network.
     """
     login = to_login(call.login)
     if not call.describe:
         pinned = resolve(call.reference, login=login)
-        ports = exposed_ports(pinned, login) if call.with_ports else ()
-        return calls.ImageResolveResult(pinned_reference=pinned, exposed_ports=[port[:32] for port in ports[:256]])
+        if not call.with_config:
+            return calls.ImageResolveResult(pinned_reference=pinned)
+        config = remote_config(pinned, login)
+        return calls.ImageResolveResult(
+            pinned_reference=pinned,
+            exposed_ports=[port[:32] for port in config.exposed_ports[:256]],
+            volumes=calls.ImageVolumes(paths=[path[:256] for path in config.volumes[:256]]),
+        )
     found, platforms = describe(call.reference, login, call.known_digest)
     return calls.ImageResolveResult(
         pinned_reference=f"{reference.parse(call.reference).name}@{found.digest}",

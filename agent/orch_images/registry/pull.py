@@ -16,7 +16,7 @@ from orch_images.errors import ArchiveRefused, ImageNotFound
 from orch_images.host_platform import accepted_platforms, is_accepted, parse_platform
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
 from orch_images.manifests import Descriptor, Manifest
-from orch_images.model import ImageInfo, read_config
+from orch_images.model import ImageConfig, ImageInfo, read_config
 from orch_images.reference import DEFAULT_TAG, Reference
 from orch_images.registry import credentials
 from orch_images.registry.client import FetchedManifest, RegistryClient
@@ -75,8 +75,8 @@ def describe(name: str, login: Login | None = None, known_digest: str = "") -> t
     return Descriptor(found.digest, len(found.raw), found.media_type), platforms
 
 
-def exposed_ports(name: str, login: Login | None = None) -> tuple[str, ...]:
-    """Returns the ports that an image in a registry exposes, without pulling its layers.
+def remote_config(name: str, login: Login | None = None) -> ImageConfig:
+    """Returns the configuration of an image in a registry, without pulling its layers.
 
     Raises:
         ImageError: the name or the manifest is malformed, or a request failed.
@@ -86,7 +86,7 @@ def exposed_ports(name: str, login: Login | None = None) -> tuple[str, ...]:
         found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
         top = manifests.read(found.raw, found.media_type)
         config_raw = client.document(top.config) if isinstance(top, Manifest) else _choose(client, found, "").config_raw
-    return read_config(config_raw).config.exposed_ports
+    return read_config(config_raw).config
 
 
 def check_login(login: Login, settings: Settings | None = None) -> None:

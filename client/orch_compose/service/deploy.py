@@ -128,20 +128,23 @@ def _legacy_restart(service: MappingView) -> RestartPolicy | None:
 def read_update(view: MappingView, *, rollback: bool) -> UpdateConfig | None:
     """Parses a service's ``update_config``, or its ``rollback_config`` if `rollback` is true.
 
-    Returns None if the mapping is missing or empty, in which case the defaults apply.
+    Returns None if the mapping is missing or empty. Keys that the file leaves out stay unset, because the manager
+    chooses their defaults.
     """
     if not view:
         return None
-    action = view.choice("failure_action", tuple(_ACTIONS)) or "pause"
+    action = view.choice("failure_action", tuple(_ACTIONS))
     if rollback and action == "rollback":
         view.warn("failure_action", "rollback is read as pause", "a failed rollback is not rolled back, as in Swarm")
         action = "pause"
     config = UpdateConfig(
         delay_ms=view.duration_ms("delay") or 0,
-        failure_action=_ACTIONS[action],
         max_failure_ratio=view.real("max_failure_ratio", 0, 1) or 0.0,
-        order=_ORDERS[view.choice("order", tuple(_ORDERS)) or "stop-first"],
     )
+    if action:
+        config.failure_action = _ACTIONS[action]
+    if order := view.choice("order", tuple(_ORDERS)):
+        config.order = _ORDERS[order]
     parallelism = view.integer("parallelism")
     if parallelism is not None:
         config.parallelism = parallelism

@@ -67,8 +67,12 @@ def written_sources(spec: ServiceSpec) -> set[str]:
     """Returns the named volumes of any kind, and the paths on the host, that a service's tasks can write to."""
     kinds = types.MOUNT_TYPE_VOLUME, types.MOUNT_TYPE_BIND
     mounts = (mount for mount in spec.task.container.mounts if mount.type in kinds and not mount.read_only)
-    # A socket, such as Docker's, contains no data. A manager can recognise a socket only by its name.
-    return {posixpath.normpath(mount.source) for mount in mounts if mount.source and not mount.source.endswith(".sock")}
+    return {posixpath.normpath(mount.source) for mount in mounts if mount.source and not is_socket(mount)}
+
+
+def is_socket(mount: types.Mount) -> bool:
+    """Returns whether a mount is a socket, such as Docker's, and so has no data. A manager can only go by its name."""
+    return mount.source.endswith(".sock")
 
 
 def canary_count(service: Service, replicas: int) -> tuple[int, bool]:

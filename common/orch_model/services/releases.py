@@ -12,6 +12,7 @@ from orch_model.services import effects
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back, has_fallback, is_waiting
 from orch_model.services.rollouts import has_paused_update, has_unfinished_update, was_rolled_back
+from orch_model.services.update_defaults import as_written
 from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
     ROLLOUT_PHASE_MONITORING,
@@ -47,11 +48,11 @@ def effective_config(service: Service) -> UpdateConfig:
 
 
 def _has_rollback_config(service: Service) -> bool:
-    """Returns whether a service has a rollback config with more than a monitor period.
+    """Returns whether a service has a rollback config with more than a monitor period and an inferred order.
 
     A monitor period alone does not count, because `orch deploy --monitor` gives one to every service.
     """
-    return any(field.name != "monitor_ms" for field, _ in service.spec.rollback.ListFields())
+    return any(field.name != "monitor_ms" for field, _ in as_written(service.spec).rollback.ListFields())
 
 
 def is_paused_by_failure(service: Service) -> bool:

@@ -240,6 +240,7 @@ def _changes(changes: Iterable[ObjectChange]) -> list[Json]:
             "kind": enum_word(ObjectKind, change.kind),
             "name": change.name,
             "fields": [[item.path, item.old_value, item.new_value] for item in change.fields],
+            "remark": change.remark,
         }
         for change in changes
         if change.change != CHANGE_KIND_NONE

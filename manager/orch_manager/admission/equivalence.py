@@ -12,6 +12,7 @@ from orch_manager.state.objects import copy_spec
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.container_settings import capability_name
 from orch_model.services.effects import copy_field
+from orch_model.services.update_defaults import as_written
 from orch_model.volumes.drivers import is_local_driver
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -31,6 +32,8 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
     Differences in notation, such as the order of a list or an explicit default, then do not count as changes and do not
     restart tasks.
     """
+    if not spec.HasField("inferred"):
+        current = as_written(current)
     if spec == current:
         return spec
     new, old = _canonical(spec), _canonical(current)

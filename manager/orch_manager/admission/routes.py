@@ -209,7 +209,9 @@ def _load(reader: StoreReader, spec: ServiceSpec, current: Service | None, reque
     rollback could restore.
     """
     specs = [spec]
-    if current is not None and spec.update.failure_action == FAILURE_ACTION_ROLLBACK:
+    action = spec.update.failure_action
+    may_roll_back = action == FAILURE_ACTION_ROLLBACK or (request.stack and not action)  # A deploy may infer it.
+    if current is not None and may_roll_back:
         specs += [current.spec] if current.rollout.phase == SUCCEEDED else [current.spec, current.previous.spec]
     tasks = len(reader.all(Node)) if spec.mode.WhichOneof("mode") == "global" else most_tasks(spec)
     routes = [route for each in specs for route in each.endpoint.routes]

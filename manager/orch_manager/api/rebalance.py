@@ -217,7 +217,7 @@ def _may_be_exclusive(spec: ServiceSpec) -> bool:
 
     A rebalance leaves such a service alone, because the old and the new task overlap during a move.
     """
-    if spec.update.order == types.UPDATE_ORDER_START_FIRST:
+    if spec.update.order == types.UPDATE_ORDER_START_FIRST and not spec.inferred.update_order:
         return False
     is_singleton = spec.update.order == types.UPDATE_ORDER_STOP_FIRST and spec.mode.replicated.replicas == 1
     if is_singleton or spec.task.disconnect_grace_ms:

@@ -21,9 +21,11 @@ from orch_manager.admission.volume_policies import (
 from orch_manager.api.object_checks import (
     check_name_is_free,
 )
+from orch_manager.api.stacks.image_volumes import read_image_volumes
 from orch_manager.api.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.api.stacks.platform_lookup import PlatformLookup
 from orch_manager.api.stacks.route_ports import read_exposed_ports, set_route_ports
+from orch_manager.api.stacks.update_defaults import review_inferred_settings
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.image_scope import drop_chosen_pins
 from orch_manager.authorization.lookup import resolve
@@ -36,6 +38,7 @@ from orch_manager.state.owners import owner_of_new, stack_label
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_model.images.image_mounts import all_images
+from orch_model.services.effects import is_same_task_spec
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec
@@ -93,6 +96,14 @@ async def prepare_service(
     apply_pins(facts.pins, spec.task)
     await read_exposed_ports(calls, [spec], facts, what, login)
     set_route_ports(spec, current, facts.pins, what)
+    if spec.HasField("inferred"):
+        container = spec.task.container
+        stored = (current or Service()).spec
+        is_changed = not is_same_task_spec(stored, spec)
+        volumes = await read_image_volumes(
+            calls, {container.image_digest: container.image} if is_changed else {}, login
+        )
+        review_inferred_settings(spec, stored, volumes)
     await check_proxy_ports(store, calls, [spec], what)
     warnings += await check_host_ports(calls, ports_to_try(store, [spec]), what)
     return spec, facts.warnings + warnings

@@ -1,7 +1,8 @@
-"""Makes one release out of the changes to the members of a pod. See docs/decisions/0089-pods.md.
+"""Turns the changes to the services of a pod into one rollout. See docs/decisions/0089-pods.md.
 
-The revisions that run together have the same `TaskSpec.pod_revision`. When one member needs new tasks, all get another
-number. So they all have a new revision, and a stable revision to return to, by the rules for a single service.
+Revisions that must run together have the same *pod revision*, a number in `TaskSpec.pod_revision`. When one member of
+the pod needs new tasks, every member gets a new number. That changes each member's task spec, so the ordinary rules for
+a single service give every member a new revision, and a stable revision to roll back to.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from orch_model.services.modes import is_global
 from orch_model.services.pods import is_pod_release, keeps_sidecar_target, pod_revision, sidecar_target, target_chain
 from orch_model.services.releases import is_leaving
 from orch_model.services.revisions import has_fallback
+from orch_model.services.update_defaults import remove_inferred
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import FAILURE_ACTION_CONTINUE
@@ -30,7 +32,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 class Member(NamedTuple):
-    """A member of a pod during a write."""
+    """A service of a pod, as a deploy or an update is about to write it."""
 
     #: The spec to store, which is edited in place.
     spec: ServiceSpec
@@ -39,7 +41,11 @@ class Member(NamedTuple):
 
 
 def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collection[str] = ()) -> list[Member]:
-    """Sets the pod revision in the admitted specs of one stack. Returns the other members that change with them."""
+    """Sets the pod revision in the admitted specs of one stack's services.
+
+    Returns:
+        The pod members that are not among the `writes`, but must be written too because their specs have changed.
+    """
     members = {write.spec.annotations.name: write for write in writes}
     unwritten: dict[str, Service] = {}
     for write in writes:
@@ -47,11 +53,14 @@ def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collectio
             if name_of(mate) not in members and name_of(mate) not in pruned:
                 unwritten[name_of(mate)] = mate
     members |= {name: Member(copy_spec(mate.spec), mate) for name, mate in unwritten.items()}
-    for pod in _pods(members):
-        if len(pod) > 1 or sidecars(reader, pod[0].spec):  # a sidecar that leaves stays beside the old tasks
+    for pod in group_pods(members):
+        # A sidecar that is being removed still makes this a pod, because it keeps running beside the old tasks.
+        if len(pod) > 1 or sidecars(reader, pod[0].spec):
             number = _revision_for(reader, pod)
             main = pod[0].spec
             if main.annotations.name not in unwritten or main.task.pod_revision != number:
+                if main.annotations.name in unwritten:
+                    remove_inferred(main)  # Only a deploy of the whole pod checks whether its members may overlap.
                 _adopt_update_settings(pod)
             for member in pod:
                 member.spec.task.pod_revision = number
@@ -59,14 +68,17 @@ def number_pods(reader: StoreReader, writes: Sequence[Member], pruned: Collectio
 
 
 def join_pod(reader: StoreReader, new: Service) -> None:
-    """Puts a service that is created on its own into the latest revision of its pod, if it has one."""
+    """Gives a service that is created outside a deploy the latest pod revision of the pod that it joins, if any."""
     mates = [mate for mate in pod_services(reader, new) if mate.id != new.id]
     new.spec.task.pod_revision = pod_revision(mates[0]) if mates else 0
     new.rollout.rolls_with_pod = bool(sidecar_target(new.spec.task))
 
 
 def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
-    """Yields the services in the pod of a write, except a sidecar that came with a new revision which is given up."""
+    """Yields the stored services in the pod of a written service.
+
+    It leaves out services that are being removed, and a sidecar that was added by a revision which has been abandoned.
+    """
     for mate in pod_services(reader, Service(spec=write.spec)):
         if is_leaving(mate):
             continue
@@ -74,7 +86,7 @@ def _mates(reader: StoreReader, write: Member) -> Iterator[Service]:
             yield mate
 
 
-def _pods(members: dict[str, Member]) -> Iterator[list[Member]]:
+def group_pods(members: dict[str, Member]) -> Iterator[list[Member]]:
     """Groups members by pod, with the main service first."""
     specs = {name: member.spec for name, member in members.items()}
     pods = {name: [member] for name, member in members.items() if not sidecar_target(member.spec.task)}
@@ -86,9 +98,9 @@ def _pods(members: dict[str, Member]) -> Iterator[list[Member]]:
 
 
 def _adopt_update_settings(pod: Sequence[Member]) -> None:
-    """Gives the main service the settings that only a sidecar has.
+    """Copies the update and rollback settings that only a sidecar sets to the main service, which governs the rollout.
 
-    Only the main service can let pods overlap, or tolerate failures.
+    Settings that make a rollout riskier are not copied: the order, the failure ratio and ``failure_action: continue``.
     """
     main = pod[0].spec
     for sidecar in sorted((member.spec for member in pod[1:]), key=lambda spec: spec.annotations.name):
@@ -102,7 +114,10 @@ def _adopt_update_settings(pod: Sequence[Member]) -> None:
 
 
 def _revision_for(reader: StoreReader, pod: Sequence[Member]) -> int:
-    """Returns the present or the previous pod revision if it has these task specs, and otherwise a new one."""
+    """Returns the pod revision for a pod's new specs.
+
+    The current or the previous number is reused if it stands for the same task specs, so that its tasks keep running.
+    """
     stored = [(spec, current) for spec, current in pod if current is not None]
     if not stored:
         return 0
@@ -113,8 +128,8 @@ def _revision_for(reader: StoreReader, pod: Sequence[Member]) -> int:
     left_out = [mate for mate in pod_services(reader, first) if name_of(mate) not in names]
     for number in (pod_revision(first), pod_revision(first.previous)):
         if any(pod_revision(mate) == number and is_given_up(reader, mate) for mate in left_out):
-            continue  # that sidecar would join the new pods
-        # New limits or constraints need no new pods, but they are part of a new revision that is under way.
+            continue  # Reusing this number would bring the abandoned sidecar back.
+        # New limits or constraints normally need no new pods. During a rollout, they replace the new revision.
         may_adjust = number == pod_revision(first) and not (has_new_revision or must_move)
         if all(_is_in_revision(spec, current, number, may_adjust=may_adjust) for spec, current in stored):
             return number
@@ -123,7 +138,7 @@ def _revision_for(reader: StoreReader, pod: Sequence[Member]) -> int:
 
 
 def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool:
-    """Returns whether the new constraints of a sidecar exclude a node that one of its pods has."""
+    """Returns whether the new constraints of a sidecar exclude a node on which one of its tasks runs."""
     constraints = constraints_of(spec.task)
     if not sidecar_target(spec.task) or is_global(service) or constraints == constraints_of(service.spec.task):
         return False
@@ -133,7 +148,10 @@ def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool
 
 
 def _is_in_revision(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
-    """Returns whether a spec has the task spec that its service has in a pod revision."""
+    """Returns whether a new spec describes the same tasks as its service has in the pod revision `number`.
+
+    With `may_adjust`, limits and placement may differ, because running tasks can take those over.
+    """
     old = service.spec if pod_revision(service) == number else service.previous.spec
     new = copy_spec(spec)
     new.task.pod_revision = number
@@ -142,10 +160,10 @@ def _is_in_revision(spec: ServiceSpec, service: Service, number: int, *, may_adj
 
 
 def rollbacks_of_mates(reader: StoreReader, service: Service, what: str) -> list[Member]:
-    """Returns the other members that return with a service which is rolled back manually.
+    """Returns the other members of a service's pod, with the specs that a manual rollback of the service restores.
 
     Raises:
-        FailedPrecondition: one of them no longer has the revision that ran beside the restored one.
+        FailedPrecondition: a member no longer has the revision that ran together with the restored revision.
     """
     if not is_pod_release(service) or not keeps_sidecar_target(service):
         return []

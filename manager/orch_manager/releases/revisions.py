@@ -20,6 +20,7 @@ from orch_model.services.modes import desired_tasks, is_stopped
 from orch_model.services.pods import pod_revision, sidecar_target
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_model.services.rollouts import has_unfinished_update
+from orch_model.services.update_defaults import add_inferred, remove_inferred
 from orch_proto.objects_pb2 import (
     CAUSE_RESTARTING,
     ROLLOUT_PHASE_FAILED,
@@ -33,7 +34,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.options_pb2 import EFFECT_REROUTES
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import Route
+from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST, Route
 
 _CARRIED_OVER: Final = effects.SETTINGS | {EFFECT_REROUTES}
 
@@ -64,7 +65,20 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
         # There is no earlier task spec, so a rollback may as well undo this change, as it does in Swarm.
         _replace_in_place(edited)
     edited.spec.CopyFrom(spec)
+    if is_new_task_spec and edited.HasField("previous"):
+        _infer_for_rollback(edited)
     return edited
+
+
+def _infer_for_rollback(service: Service) -> None:
+    """Renews the inferred settings of an editable service's previous revision, because a rollback follows them.
+
+    A rollback overlaps the same two revisions as the update, so it may start first only if the new spec allows that.
+    """
+    spec = service.spec
+    remove_inferred(service.previous.spec)
+    if spec.HasField("inferred") and spec.rollback.order == UPDATE_ORDER_START_FIRST:
+        add_inferred(service.previous.spec, qualifies=spec.inferred.qualifies)
 
 
 def return_to_stable(service: Service) -> None:

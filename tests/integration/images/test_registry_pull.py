@@ -24,7 +24,7 @@ from orch_images import manifests
 from orch_images.errors import ArchiveRefused, DigestMismatch, DiskFull, ImageError, ImageNotFound
 from orch_images.registry import download, pace
 from orch_images.registry.errors import NotInRegistry, RegistryDenied, RegistryError, RegistryUnreachable
-from orch_images.registry.pull import exposed_ports, pull, resolve
+from orch_images.registry.pull import pull, remote_config, resolve
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
 from orch_support import helper_protocol
@@ -128,7 +128,7 @@ def test_exposed_ports_are_read_from_a_manifest_or_an_index(tmp_path: Path) -> N
         content = image(raw := layers(), config=config_of(raw, ExposedPorts={"80/tcp": {}}))
         registry.push("web", "ours", content)
         registry.push_manifest("web", "many", index(content), OCI_INDEX)
-        assert {exposed_ports(f"{registry.host}/web:{tag}") for tag in ("ours", "many")} == {("80/tcp",)}
+        assert {remote_config(f"{registry.host}/web:{tag}").exposed_ports for tag in ("ours", "many")} == {("80/tcp",)}
 
 
 @needs_registry

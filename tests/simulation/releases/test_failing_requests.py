@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the stable revision keeps
 
 CANARY = "canary {replicas: 1 promote_after_ms: 30000}"
 CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
+PAUSE = "update {failure_action: FAILURE_ACTION_PAUSE order: UPDATE_ORDER_STOP_FIRST}"
 MONITOR = "update {monitor_ms: 20000}"
 
 
@@ -108,7 +109,7 @@ def test_failing_requests_roll_a_release_back(fields: str) -> None:
     simulate(scenario, ROUTE + ROLL_BACK + fields)
 
 
-@pytest.mark.parametrize("action", ["", CONTINUE], ids=["pause", "continue"])
+@pytest.mark.parametrize("action", [PAUSE, CONTINUE], ids=["pause", "continue"])
 def test_a_failing_canary_is_promoted_only_by_force(action: str) -> None:
     """Time, scaling and a new leader do not make it well. Once it is forced, its errors do not stop it again."""
 
@@ -143,7 +144,7 @@ def test_a_resumed_update_is_evaluated_by_its_new_requests() -> None:
         await request(site.cluster, resume=True, wait_s=50)
         assert (site.serving, problems(site.cluster)) == ({"bad": 3}, {})
 
-    simulate(scenario, ROUTE + MONITOR)
+    simulate(scenario, ROUTE + PAUSE + MONITOR)
 
 
 def test_a_release_that_continues_has_still_failed() -> None:

@@ -61,6 +61,7 @@ SAMPLES = {
     "idle_after_ms": (ROUTE, "idle_after_ms: 3600000"),
 }
 NOT_IN_STACKS = {
+    "inferred",
     "task.force_update",
     "task.image_platforms",
     "task.pod_revision",

@@ -60,6 +60,8 @@ class Behaviour:
     poll_s: float = 0.5
     #: What every image exposes, such as "80/tcp".
     exposed_ports: tuple[str, ...] = ()
+    #: The paths in the VOLUME instructions of images, by name. Each such image has an ID of its own.
+    image_volumes: dict[str, tuple[str, ...]] = field(default_factory=dict)
     #: The ports on which running tasks listen, by the name of their service. Other services listen on their routed and
     #: published ports.
     listening_ports: dict[str, tuple[int, ...]] = field(default_factory=dict)
@@ -217,8 +219,13 @@ class SimulatedAgent:
             for port in call.ports_try.ports:
                 response.ports_try.probes.add(used_by=self.ports_in_use.get(port.published_port, ""))
         else:
-            response.image_inspect.image.id = "sha256:1"
-            config = {"ExposedPorts": {port: {} for port in self.behaviour.exposed_ports}}
+            name = call.image_inspect.reference.removeprefix("sha256:")
+            volumes = self.behaviour.image_volumes.get(name, ())
+            response.image_inspect.image.id = f"sha256:{name if volumes else 1}"
+            config = {
+                "ExposedPorts": {port: {} for port in self.behaviour.exposed_ports},
+                "Volumes": {path: {} for path in volumes},
+            }
             response.image_inspect.config_json = json.dumps({"config": config}).encode()
         return response
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from orch_consensus.datastore import StateMachine
 from orch_manager.api.stacks.deploy import DeploymentPlanner
+from orch_manager.api.stacks.images import ResolvedImages
 from orch_manager.api.stacks.parts import Deployment
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import IdSource
@@ -122,7 +123,7 @@ class BareLoops:
     def plan(self, reader: StoreReader, spec: StackSpec) -> Deployment:
         """Admits a stack, and returns what its deploy would write."""
         request = ApplyStackRequest(spec=spec)
-        return DeploymentPlanner(reader, request, {}, ids=self.ids, now_ms=self.clock.unix_ms()).compute()
+        return DeploymentPlanner(reader, request, ResolvedImages(), ids=self.ids, now_ms=self.clock.unix_ms()).compute()
 
     async def deploy(self, spec: StackSpec) -> None:
         """Admits and writes a stack."""

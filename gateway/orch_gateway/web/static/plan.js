@@ -12,9 +12,10 @@ function summary({ change, kind }) {
 }
 
 function Change({ change }) {
-  const hasSummary = !change.fields.length || ["create", "remove"].includes(change.change);
+  const hasSummary = !change.fields.length || Boolean(change.remark) || ["create", "remove"].includes(change.change);
   const name = html`<th scope="row" rowspan=${change.fields.length + hasSummary}>${change.name}</th>`;
-  const first = hasSummary && html`<tr>${name}<td colspan="2">${summary(change)}</td></tr>`;
+  const remark = change.remark && ` (${change.remark})`;
+  const first = hasSummary && html`<tr>${name}<td colspan="2">${summary(change)}${remark}</td></tr>`;
   return [first, ...change.fields.map(([key, before, after], index) => html`<tr>
     ${index === 0 && !hasSummary && name}<td>${key}</td>
     <td>

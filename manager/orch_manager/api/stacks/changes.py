@@ -22,6 +22,7 @@ from orch_model.ingress.route_secrets import route_secrets
 from orch_model.ingress.syntax import route_name
 from orch_model.labels import IMAGE_LABEL, NAMESPACE_LABEL
 from orch_model.services import effects
+from orch_model.services.update_defaults import as_written
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.options_pb2 import EFFECT_REPLACES
 from orch_proto.specs_pb2 import ContainerSpec, ServiceMode, ServiceSpec, TaskSpec
@@ -94,6 +95,8 @@ def field_changes(old: Message, new: Message, names: Mapping[str, str] = Mapping
         new: a spec of the same type.
         names: the names of networks, by ID.
     """
+    if isinstance(old, ServiceSpec) and isinstance(new, ServiceSpec):
+        old, new = as_written(old), as_written(new)
     changes = []
     replacing = _replacing_parts(old, new)
     for difference in _differences("", "", old, new, names):

@@ -5,7 +5,6 @@ The code has no side effects. Both apply and plan use it, so a plan always match
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Final
 
@@ -20,13 +19,14 @@ from orch_manager.api.stacks import pruning
 from orch_manager.api.stacks.changes import field_changes, route_changes
 from orch_manager.api.stacks.dry_run import service_context
 from orch_manager.api.stacks.history import push_release
-from orch_manager.api.stacks.images import Pin, apply_pins, pins_of
+from orch_manager.api.stacks.images import Pin, ResolvedImages, apply_pins, pins_of
 from orch_manager.api.stacks.kept_secrets import older_secret_warnings
 from orch_manager.api.stacks.parts import Deployment, StackParts
 from orch_manager.api.stacks.pruned_services import prune_services
 from orch_manager.api.stacks.route_ports import set_route_ports
 from orch_manager.api.stacks.snapshots import is_declared, snapshot
 from orch_manager.api.stacks.specs import in_dependency_order
+from orch_manager.api.stacks.update_defaults import infer_update_settings
 from orch_manager.api.stacks.volume_warnings import two_writers
 from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator import jobs
@@ -55,6 +55,8 @@ from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollouts import forget_update, has_paused_update, is_undecided, was_rolled_back
+from orch_model.services.update_defaults import KEYS as UPDATE_KEYS
+from orch_model.services.update_defaults import as_written
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
@@ -85,7 +87,7 @@ class DeploymentPlanner:
     Args:
         reader: the cluster state; a transaction if the result will be applied.
         request: the desired stack, already validated.
-        pins: the pinned images, by reference.
+        images: the pinned images, and their volumes.
         ids: generates object IDs.
         now_ms: the Unix time recorded in releases and update statuses.
         restored: for a rollback, the release whose spec the request has. Its images, secrets and configs are reused.
@@ -95,7 +97,7 @@ class DeploymentPlanner:
         self,
         reader: StoreReader,
         request: ApplyStackRequest,
-        pins: Mapping[str, Pin],
+        images: ResolvedImages,
         *,
         ids: IdSource,
         now_ms: int,
@@ -104,7 +106,8 @@ class DeploymentPlanner:
         self._reader = reader
         self._request = request
         self._spec = request.spec
-        self._pins = pins
+        self._pins = images.pins
+        self._image_volumes = images.volumes
         self._nodes = {node.id: node for node in reader.all(Node)}
         self._volume_names = {volume.annotations.name for volume in request.spec.volumes}
         self._ids = ids
@@ -165,11 +168,16 @@ class DeploymentPlanner:
         """Adds each admitted service, and the other members of its pod, to the deployment as new, changed or kept."""
         members = [Member(write.spec, write.current) for write in writes]
         members += number_pods(self._reader, members, self._context().pruned)
+        stop_first_reasons = infer_update_settings(self._reader, members, self._image_volumes)
         for member in members:
             if self._is_restored_work(member.spec, member.current) and not self._request.rollback.run_jobs:
                 self._restore_as_completed(member.spec, member.current)
             else:
                 self._service(member.spec, member.current)
+            name = member.spec.annotations.name
+            if name in self._replaced and name in stop_first_reasons:
+                change = self._result.changes[-1]
+                change.remark = change.remark or f"stop-first, because {stop_first_reasons[name]}"
         if self._restored is not None:
             for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
                 if isinstance(item, Service):
@@ -320,6 +328,7 @@ class DeploymentPlanner:
 
     def _service_write(self, desired: ServiceSpec) -> ServiceWrite:
         name = desired.annotations.name
+        desired = as_written(desired)  # The specs of a rollback have what was inferred for an earlier update.
         current: Service | None = self._parts.own(Service, name)
         find = partial(self._parts.find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
@@ -336,7 +345,10 @@ class DeploymentPlanner:
             if informed is not current:
                 self._informed.append(informed)
             current = informed
-        return ServiceWrite(normalized_to_stored(spec, current), current, from_file=self._restored is None)
+        spec = normalized_to_stored(spec, current)
+        for key in UPDATE_KEYS:  # Here it matters whether the file spells out Swarm's default or leaves the key out.
+            key.set(spec, key.get(desired))
+        return ServiceWrite(spec, current, from_file=self._restored is None)
 
     def _pins_for(self, current: Service | None) -> dict[str, Pin]:
         """Returns the image pins to apply to a service, by image reference.

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state.image_platforms import Platforms, from_report, of_architecture, platforms_of, set_platforms
-from orch_manager.state.image_sources import is_trusted, may_be_source
+from orch_manager.state.image_sources import is_trusted, may_be_source, sources_first
 from orch_model.images.image_mounts import image_mounts
 from orch_model.images.references import can_pin, unambiguous
 from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
@@ -91,6 +91,8 @@ class ResolvedImages:
     #: The pin for each image reference.
     pins: dict[str, Pin] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
+    #: The volumes that the images declare, by digest, as far as they were needed and could be read.
+    volumes: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 async def resolve_images(
@@ -319,19 +321,19 @@ async def resolve_in_registry(
     login: RegistryLogin | None,
     *,
     running: Pin | None = None,
-    with_ports: bool = False,
+    with_config: bool = False,
 ) -> ImageResolveResult:
     """Asks a node to resolve an image reference to a digest in its registry.
 
-    A lookup with a `login` goes only to manager nodes, which have the credentials anyway. With `with_ports`, the result
-    includes the image's exposed ports. Otherwise it includes the image's platforms, unless the `running` pin already
-    has them for the same digest.
+    A lookup with a `login` goes only to manager nodes, which have the credentials anyway. With `with_config`, the
+    result includes the image's exposed ports and volumes. Otherwise it includes the image's platforms, unless the
+    `running` pin already has them for the same digest.
 
     Raises:
         FailedPrecondition: the image does not exist, or the registry is unreachable.
     """
-    call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login, with_ports=with_ports))
-    call.image_resolve.describe = not with_ports
+    call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login, with_config=with_config))
+    call.image_resolve.describe = not with_config
     if running and running.platforms:
         call.image_resolve.known_digest = running.digest.partition("@")[2]
     reason = "no node could reach its registry"
@@ -353,6 +355,15 @@ async def resolve_in_registry(
     # as a local image.
     advice = _advice(reference) if registry_of(reference) == DEFAULT_REGISTRY else ""
     raise FailedPrecondition(what, f"cannot find image {reference}: {reason}", advice)
+
+
+async def read_config_on_nodes(calls: NodeCallClient, digest: str) -> bytes | None:
+    """Returns the OCI configuration of a pinned image, as JSON, or None if no ready node has the image."""
+    call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
+    async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
+        if found := [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]:
+            return min(found, key=lambda item: item.image.unconfirmed).config_json
+    return None
 
 
 def _advice(reference: str) -> str:

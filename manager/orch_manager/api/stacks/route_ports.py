@@ -10,14 +10,13 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_in_registry
+from orch_manager.api.stacks.images import Pin, ResolvedImages, read_config_on_nodes, resolve_in_registry
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.state.image_sources import sources_first
 from orch_model.ingress.parsing import tcp_ports, tcp_targets
 from orch_model.ingress.rules import unknown_port
 from orch_model.ingress.syntax import route_name
 from orch_model.services.port_checks import unknown_check_port
-from orch_proto.node_pb2 import ImageInspectCall, NodeCall, RegistryLogin
+from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Route
@@ -52,19 +51,14 @@ async def read_exposed_ports(
         digest = pin.digest
         if "sha256:" not in digest:
             continue  # This is a placeholder that a plan uses for an unresolved image.
-        call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
-        found = []
-        async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
-            found = [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]
-            if found:
-                break
-        if found:
-            exposed = _exposed(min(found, key=lambda item: item.image.unconfirmed).config_json)
+        config_json = await read_config_on_nodes(calls, digest)
+        if config_json is not None:
+            exposed = _exposed(config_json)
         elif "@" not in digest:
             exposed = []
         elif credentials_for is not None:
             login = credentials_for(image)
-            exposed = [*(await resolve_in_registry(calls, digest, what, login, with_ports=True)).exposed_ports]
+            exposed = [*(await resolve_in_registry(calls, digest, what, login, with_config=True)).exposed_ports]
         else:
             continue
         facts.pins[image] = replace(pin, ports=frozenset(tcp_ports(exposed)))

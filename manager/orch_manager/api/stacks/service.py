@@ -19,6 +19,7 @@ from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.api.logins import check_logins
 from orch_manager.api.stacks.deploy import DeploymentPlanner
 from orch_manager.api.stacks.dry_run import DryRun
+from orch_manager.api.stacks.image_volumes import images_to_read, read_image_volumes
 from orch_manager.api.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
 from orch_manager.api.stacks.masking import masked
 from orch_manager.api.stacks.parts import Deployment
@@ -305,6 +306,8 @@ class StackApi:
             lookup = PlatformLookup(self._store, self._calls, request.spec.services, registry_login)
             facts.pins = await lookup.completed(facts.pins)
         await read_exposed_ports(self._calls, request.spec.services, facts, what, registry_login)
+        to_read = await in_thread(self._store, partial(images_to_read, self._store, request.spec.services, facts.pins))
+        facts.volumes = await read_image_volumes(self._calls, to_read, registry_login)
         if not read_only:
             unknown = await in_thread(self._store, partial(external_without_data, self._store, request.spec))
             if unknown:
@@ -374,7 +377,7 @@ class StackApi:
     ) -> Deployment:
         now_ms = self._clock.unix_ms()
         deployment = DeploymentPlanner(
-            reader, request, facts.pins, ids=self._ids, now_ms=now_ms, restored=restored
+            reader, request, facts, ids=self._ids, now_ms=now_ms, restored=restored
         ).compute()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}")

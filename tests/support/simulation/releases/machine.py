@@ -26,7 +26,7 @@ def shapes(draw: st.DrawFn) -> Shape:
     idle = route and is_replicated and draw(one_in(3))
     migration: Any = draw(st.sampled_from(["", "", "", "", "job", "one-shot"]))
     standby = volume and draw(one_in(2))
-    return Shape(
+    shape = Shape(
         replicas=replicas,
         one_per_node=is_replicated and draw(one_in(6)),
         order="stop-first" if pod and volume else draw(st.sampled_from(["start-first", "stop-first"])),
@@ -48,6 +48,18 @@ def shapes(draw: st.DrawFn) -> Shape:
         waits=not (migration and draw(one_in(4))),
         schedule=draw(one_in(4)),
     )
+    return with_defaults(shape) if draw(one_in(3)) else shape
+
+
+def with_defaults(shape: Shape) -> Shape:
+    """Returns a shape whose file has no order and no failure action, with those that the guide promises for it."""
+    if shape.volume:
+        return replace(shape, uses_defaults=True, order="stop-first", failure_action="pause")
+    if shape.route:
+        return replace(shape, uses_defaults=True, order="start-first", failure_action="rollback")
+    # With a published port or a dependent job, the site would qualify only once it is seen to listen, and the oracle
+    # expects the same settings throughout.
+    return replace(shape, uses_defaults=True, order="stop-first", failure_action="pause", port=False, schedule=False)
 
 
 @st.composite

@@ -36,6 +36,8 @@ class Shape(Data):
     one_per_node: bool = False
     order: str = "start-first"
     failure_action: str = "pause"
+    #: The file leaves out the order and the failure action. The fields above then say what the user expects.
+    uses_defaults: bool = False
     health_check: bool = True
     #: The monitor period is longer than the default one.
     long_monitor: bool = True
@@ -100,6 +102,10 @@ def _site(shape: Shape, file: File) -> dict[str, Any]:
     deploy["mode" if shape.replicas == "global" else "replicas"] = shape.replicas
     deploy["rollback_config"] = {"order": shape.order, "monitor": f"{MONITOR_S}s" if shape.long_monitor else "5s"}
     deploy["update_config"] = {**deploy["rollback_config"], "failure_action": shape.failure_action}
+    if shape.uses_defaults:
+        del deploy["rollback_config"], deploy["update_config"]
+        if shape.long_monitor:
+            deploy["rollback_config"] = deploy["update_config"] = {"monitor": f"{MONITOR_S}s"}
     deploy["placement"] = {"max_replicas_per_node": 1} if shape.one_per_node else {}
     if file.node:
         deploy["placement"]["constraints"] = [f"node.id == {file.node}"]

@@ -1,0 +1,162 @@
+"""Decides which services of a deploy start first and roll back on failure, without being told to (decision 117).
+
+A service qualifies if it takes traffic, listens on a port, and writes to no volume or bind mount. That must hold for
+the tasks that are replaced as well as for the new ones. A pod qualifies as a whole, and its main service gets the
+settings, because they govern the pod's rollout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+from orch_manager.releases.pod_revisions import Member, group_pods
+from orch_manager.state.pods import pod_services
+from orch_manager.store.tables import StoreReader
+from orch_model.services import effects
+from orch_model.services.canary import is_socket
+from orch_model.services.modes import JOB_MODES, routes_to_tasks
+from orch_model.services.readiness import known_ports
+from orch_model.services.revisions import has_fallback, is_stable
+from orch_model.services.update_defaults import KEYS, add_inferred, exclusive_resource, remove_inferred
+from orch_model.volumes.anonymous import mount_path
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+
+#: The paths in the ``VOLUME`` instructions of images, by pinned digest. An image that is missing could not be read.
+ImageVolumes = Mapping[str, Sequence[str]]
+
+
+def infer_update_settings(reader: StoreReader, members: Sequence[Member], volumes: ImageVolumes) -> dict[str, str]:
+    """Adds the safe defaults to the admitted specs of a deploy, which have only the settings that the user wrote.
+
+    Only a deploy that makes a new revision decides anew. Otherwise a service keeps what it has, so that an unchanged
+    file changes nothing.
+
+    Returns:
+        By name, why each service that takes traffic must stop first, unless its file sets the order.
+    """
+    needed = needed_services(member.spec for member in members)
+    reasons = {}
+    for pod in group_pods({member.spec.annotations.name: member for member in members}):
+        for spec, current in pod[1:]:
+            if current is not None and effects.is_same_task_spec(current.spec, spec):
+                _keep_stored_defaults(spec, current.spec)
+        spec, current = pod[0]
+        if current is not None and effects.is_same_task_spec(current.spec, spec):
+            if current.spec.HasField("inferred"):
+                add_inferred(spec, qualifies=current.spec.inferred.qualifies)
+            _keep_stored_defaults(spec, current.spec)
+        elif any(takes_traffic(member.spec, needed) for member in pod):
+            reason = _disqualification(reader, pod, volumes)
+            add_inferred(spec, qualifies=not reason)
+            if not spec.update.order:
+                reasons[spec.annotations.name] = reason or f"it uses {exclusive_resource(spec)}"
+        else:
+            add_inferred(spec, qualifies=False)
+    return reasons
+
+
+def review_inferred_settings(spec: ServiceSpec, stored: ServiceSpec, volumes: ImageVolumes) -> None:
+    """Edits the new spec of a single service, so that it keeps what a deploy has inferred only while that is safe.
+
+    Such an update, as from ``docker service update``, never makes a service qualify. A client that leaves out an
+    inferred setting, as ``docker stack deploy`` does, gets Swarm's defaults.
+    """
+    is_left_out = any(getattr(stored.inferred, key.flag) and not key.get(spec) for key in KEYS)
+    remove_inferred(spec)
+    if stored.HasField("inferred") and not is_left_out:
+        may_have_data = not effects.is_same_task_spec(stored, spec) and written_data(spec.task.container, volumes)
+        add_inferred(spec, qualifies=stored.inferred.qualifies and not may_have_data)
+
+
+def needed_services(specs: Iterable[ServiceSpec]) -> set[str]:
+    """Returns the names of the services that others depend on while they run, rather than wait for to finish."""
+    finishes = types.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+    return {each.service for spec in specs for each in spec.depends_on if each.condition != finishes}
+
+
+def takes_traffic(spec: ServiceSpec, needed: Collection[str]) -> bool:
+    """Returns whether a service has a route or a published port, or is one of the `needed_services`."""
+    if spec.mode.WhichOneof("mode") in JOB_MODES or spec.task.HasField("standalone"):
+        return False
+    return routes_to_tasks(spec) or bool(spec.endpoint.ports) or spec.annotations.name in needed
+
+
+def outgoing_containers(reader: StoreReader, main: Service) -> Iterator[ContainerSpec]:
+    """Yields the containers that a pod's new revision could overlap with, and that no earlier deploy has checked."""
+    if main.spec.inferred.qualifies:
+        return
+    for service in pod_services(reader, main):
+        yield service.spec.task.container
+        if service.HasField("previous") and not is_stable(service):
+            yield service.previous.spec.task.container
+
+
+def written_mount(container: ContainerSpec) -> str:
+    """Names a volume or bind mount that a container can write to, such as "volume data". It is "" if there is none."""
+    for mount in container.mounts:
+        if mount.type == types.MOUNT_TYPE_VOLUME and not mount.read_only:
+            return f"volume {mount.source or mount.target}"
+        if mount.type == types.MOUNT_TYPE_BIND and not mount.read_only and not is_socket(mount):
+            return mount.source
+    return ""
+
+
+def written_data(container: ContainerSpec, volumes: ImageVolumes) -> str:
+    """Returns why a container may have data that a second one must not share or miss, or "" if it has none."""
+    if mount := written_mount(container):
+        return f"writes to {mount}"
+    if not container.image_digest.startswith("sha256:") and "@" not in container.image_digest:
+        return ""  # This is a plan's placeholder for an image that is not built or resolved yet.
+    if container.image_digest not in volumes:
+        return f"may write to a VOLUME of the image {container.image}, which could not be read"
+    # A tmpfs or a read-only mount at the same path takes the place of the image's volume.
+    mounted = {mount_path(mount.target) for mount in container.mounts}
+    declared = sorted(set(map(mount_path, volumes[container.image_digest])) - mounted)
+    return f"writes to VOLUME {declared[0]} of the image {container.image}" if declared else ""
+
+
+def _disqualification(reader: StoreReader, pod: Sequence[Member], volumes: ImageVolumes) -> str:
+    """Returns why a service or pod that takes traffic does not get the safe defaults, or "" if it does."""
+    main = pod[0]
+    for member in pod:
+        subject = "it" if member is main else f"its sidecar {member.spec.annotations.name}"
+        if why := written_data(member.spec.task.container, volumes):
+            return f"{subject} {why}"
+        if member is not main and member.spec.update.order == types.UPDATE_ORDER_STOP_FIRST:
+            return f"{subject} has order: stop-first"
+        if member is not main and (resource := exclusive_resource(member.spec)):
+            return f"{subject} uses {resource}"
+    if main.current is not None:
+        for container in outgoing_containers(reader, main.current):
+            if why := written_data(container, volumes):
+                return f"the revision that it replaces {why}"
+    return "" if _listens(reader, main) else "it is not known to listen on a TCP port"
+
+
+def _listens(reader: StoreReader, main: Member) -> bool:
+    """Returns whether the stable revision of a service or pod listens on a TCP port.
+
+    If that is not known, as in a first deploy, only a route counts. A published port does not, because workers often
+    share the ``ports`` of a server, or publish a port for a debugger.
+    """
+    if (service := main.current) is not None:
+        stable = service.previous if has_fallback(service) else service
+        listening = known_ports(stable, reader.find(Task, service_id=service.id))
+        if listening is not None:
+            return bool(listening.ports)
+    return routes_to_tasks(main.spec)
+
+
+def _keep_stored_defaults(spec: ServiceSpec, stored: ServiceSpec) -> None:
+    """Keeps Swarm's defaults where the stored spec spells them out, so that leaving them out is not a change.
+
+    Docker's clients and orch 0.2.0 store them for every ``update_config``.
+    """
+    for key in KEYS:
+        if key.get(stored) == key.swarm_default and not key.get(spec):
+            key.set(spec, key.swarm_default)
+    for name in ("update", "rollback"):
+        if getattr(spec, name) == getattr(stored, name):  # An empty config equals an absent one here.
+            effects.copy_field(stored, spec, name)
