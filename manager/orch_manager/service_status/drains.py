@@ -58,7 +58,9 @@ def leaving_tasks(on_nodes: Iterable[Task], tasks_of: Callable[[str], Sequence[T
         successors = [task for task in later if task.slot == old.slot] or later
         if not successors:
             return old.HasField("job_iteration")
-        return any(task.running_since_unix_ms for task in successors)
+        # A task whose successors have another revision was stopped by an update, which may have failed.
+        was_updated = all(task.spec_version != old.spec_version for task in successors)
+        return was_updated or any(task.running_since_unix_ms for task in successors)
 
     def is_leaving(task: Task) -> bool:
         if is_on_node(task):

@@ -100,15 +100,17 @@ def test_a_drain_has_no_progress_deadline() -> None:
 
 
 @pytest.mark.parametrize("node", ["node0", "node1", "node2"])
-def test_a_drain_is_not_blamed_for_a_paused_update(node: str) -> None:
+@pytest.mark.parametrize("paused_s", [1, 60], ids=["the history has the replaced task", "the history is full"])
+def test_a_drain_is_not_blamed_for_a_paused_update(node: str, paused_s: int) -> None:
     """The stable replicas move. The new revision was crashing before, wherever its task is."""
 
     async def scenario() -> None:
         async with deployed(shop()) as cluster:
             cluster.behaviour.broken_env = "BROKEN=1"
-            await cluster.apply(shop(BROKEN + "update {failure_action: FAILURE_ACTION_PAUSE}"))
+            pausing = "task {restart {delay_ms: 5000 max_delay_ms: 5000}} update {failure_action: FAILURE_ACTION_PAUSE}"
+            await cluster.apply(shop(BROKEN + pausing))
             assert await stack_outcome(cluster) is orch.Outcome.ROLLED_BACK
-            await asyncio.sleep(30)
+            await asyncio.sleep(paused_s)
             nodes = client(cluster).nodes
             await nodes.wait_drained((await nodes.drain(node)).value, timeout_s=40)
             serving = [task for task in web_tasks(cluster) if task_states.is_serving(task)]
