@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from orch_manager.releases.migrations import is_finishing_migration
 from orch_manager.service_status.states import (
     CONVERGED,
     FAILED,
@@ -138,6 +139,8 @@ def evaluate_removal(service: Service, tasks: Sequence[Task], down: Mapping[str,
     """Returns the status of a service that is being removed, with the tasks that have yet to stop as the reason."""
     left = [task for task in tasks if is_on_node(task) and task.node_id not in down]
     running = count_tasks(service, tasks, down).running
+    if is_finishing_migration(service) and not service.pending_delete:
+        return ServiceStatus(name=name_of(service), state=WORKING, reason=service.rollout.wait.message, running=running)
     state = FAILED if service.reconcile_error else WORKING
     reason = service.reconcile_error or (waiting_to_stop(left) if left else "being removed")
     return ServiceStatus(name=name_of(service), state=state, reason=reason, running=running, stopping=running)

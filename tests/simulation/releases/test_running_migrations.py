@@ -24,6 +24,8 @@ from support.simulation.cluster import service, stack
 from support.simulation.shop_harness import ROLL_BACK, VOLUME, Cluster, deployed, request, roll_back
 from support.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 JOB = "mode {replicated_job {total_completions: 1}}"
 ONE_SHOT = "task {restart {condition: RESTART_CONDITION_NONE}}"
 RETRIED_ONE_SHOT = "task {restart {condition: RESTART_CONDITION_ON_FAILURE}}"
@@ -184,6 +186,19 @@ def test_the_client_says_what_it_waits_for(kind: str, how: str) -> None:
             assert any("still running" in each.remark for each in change.changes)
             progress = await last_progress(stacks.wait(change, timeout_s=60))
             assert progress.outcome is orch.Outcome.TIMED_OUT
+            assert "still running; to stop it instead" in progress.reasons
+
+    run(scenario())
+
+
+@of_each_kind
+def test_the_client_says_what_the_rollback_of_a_service_waits_for(kind: str) -> None:
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            await request(cluster, "shop_migrate", wait_s=0, rollback=True)
+            progress = await last_progress(client(cluster).services.wait("shop_migrate", timeout_s=60))
+            assert progress.outcome is orch.Outcome.TIMED_OUT
+            assert "`orch kill shop_migrate.1`" in progress.reasons
 
     run(scenario())
 
