@@ -206,8 +206,8 @@ class _RolloutPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutP
     """Tasks have failed or have missed the progress deadline. The rollout can still succeed later."""
     ROLLOUT_PHASE_PAUSED: _RolloutPhase.ValueType  # 4
     ROLLOUT_PHASE_ROLLED_BACK: _RolloutPhase.ValueType  # 5
-    """Stacks only: one of the stack's services was rolled back automatically, or the stack was rolled back while the
-    release was in progress.
+    """For a release: one of the stack's services was rolled back automatically, or the stack was rolled back while the
+    release was in progress. For a revision, see `Revision.phase`.
     """
     ROLLOUT_PHASE_SUPERSEDED: _RolloutPhase.ValueType  # 6
     """Stacks only: the next release came while this one was in progress."""
@@ -234,8 +234,8 @@ ROLLOUT_PHASE_FAILED: RolloutPhase.ValueType  # 3
 """Tasks have failed or have missed the progress deadline. The rollout can still succeed later."""
 ROLLOUT_PHASE_PAUSED: RolloutPhase.ValueType  # 4
 ROLLOUT_PHASE_ROLLED_BACK: RolloutPhase.ValueType  # 5
-"""Stacks only: one of the stack's services was rolled back automatically, or the stack was rolled back while the
-release was in progress.
+"""For a release: one of the stack's services was rolled back automatically, or the stack was rolled back while the
+release was in progress. For a revision, see `Revision.phase`.
 """
 ROLLOUT_PHASE_SUPERSEDED: RolloutPhase.ValueType  # 6
 """Stacks only: the next release came while this one was in progress."""
@@ -1861,7 +1861,9 @@ class Revision(_message.Message):
     value.
     """
     phase: Global___RolloutPhase.ValueType
-    """SUCCEEDED, or SUPERSEDED for a new revision that was abandoned. Only a SUCCEEDED revision can be restored."""
+    """SUCCEEDED, ROLLED_BACK if a rollback has left it after that, or SUPERSEDED if it never succeeded. A rollback restores
+    a ROLLED_BACK revision only when it is forced, and a SUPERSEDED one never.
+    """
     stays_stopped: _builtins.bool
     """Whether `orch stack start` found a new revision to start, and this revision has had no task since then."""
     has_completed: _builtins.bool
@@ -2589,6 +2591,7 @@ class StackRelease(_message.Message):
     KEEPS_PENDING_REMOVALS_FIELD_NUMBER: _builtins.int
     IS_PIECEMEAL_FIELD_NUMBER: _builtins.int
     IS_SERVICE_ROLLBACK_FIELD_NUMBER: _builtins.int
+    IS_UNDONE_FIELD_NUMBER: _builtins.int
     COMPLETED_SERVICES_FIELD_NUMBER: _builtins.int
     ATOMIC_FIELD_NUMBER: _builtins.int
     number: _builtins.int
@@ -2611,6 +2614,10 @@ class StackRelease(_message.Message):
     """
     is_service_rollback: _builtins.bool
     """Whether the release was made by the rollback of a single service, in which case it has no `restored_release`."""
+    is_undone: _builtins.bool
+    """Whether a rollback has undone this release, or a revision that it contains. Another rollback restores it only if
+    the user names it. `phase` still says whether the release had succeeded.
+    """
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec:
         """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
@@ -2646,12 +2653,13 @@ class StackRelease(_message.Message):
         keeps_pending_removals: _builtins.bool = ...,
         is_piecemeal: _builtins.bool = ...,
         is_service_rollback: _builtins.bool = ...,
+        is_undone: _builtins.bool = ...,
         completed_services: _abc.Iterable[_builtins.str] | None = ...,
         atomic: Global___AtomicRelease | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "is_undone", b"is_undone", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,9 +50,10 @@ from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_PAUSED,
     Node,
     Stack,
+    StackRelease,
     VolumeCopy,
 )
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ServiceSpec
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LOST
 from orch_support.text import counted
 
@@ -326,7 +327,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
         if is_rollback(release):  # undoing a rollback would bring back what the user has just given up
             continue
         cause = causes.get(name)
-        earlier = next(filter(is_successful, stack.history), None)
+        earlier = next((each for each in stack.history if is_successful(each) and not each.is_undone), None)
         if cause and earlier:
             yield ClusterProblem(
                 f"stack/{name}/deploy",
@@ -358,10 +359,14 @@ def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
 
     The user may not know yet, because the deploy command may not have waited for the result.
     """
-    if not stack.history or not stack.current.restored_release:
+    # An update of a single service also creates a release. It ends the warning only if it changes the failed service.
+    deploys = [each for each in (stack.current, *stack.history) if not each.is_piecemeal]
+    if not deploys[1:] or not deploys[0].restored_release:
         return None
-    failed = stack.history[0]
+    rollback, failed = deploys[:2]
     failure = failed.atomic.failure
+    if _service_spec(rollback, failure.service) != _service_spec(stack.current, failure.service):
+        return None
     is_recent = snapshot.now_unix_ms - failure.at_unix_ms < defaults.STATUS_ROLLBACK_MS
     if not failed.atomic.HasField("failure") or failed.atomic.refusal or not is_recent:
         return None
@@ -378,6 +383,10 @@ def _undone_release(snapshot: Snapshot, stack: Stack) -> ClusterProblem | None:
         since_unix_ms=failure.at_unix_ms,
         stack=name,
     )
+
+
+def _service_spec(release: StackRelease, name: str) -> ServiceSpec | None:
+    return next((spec for spec in release.spec.services if spec.annotations.name == name), None)
 
 
 def _reconcile_errors(snapshot: Snapshot) -> Iterator[ClusterProblem]:

@@ -15,7 +15,6 @@ from orch_model.services.modes import desired_tasks, is_job, is_stopped, start_c
 from orch_model.services.pods import target_chain
 from orch_model.services.releases import fails_requests
 from orch_model.services.revisions import can_roll_back
-from orch_model.services.rollouts import was_rolled_back
 from orch_model.status.blocked_traffic import BETWEEN_NODES, PROXY, affected_services, stored_problems
 from orch_model.status.pressure_problems import full_disks
 from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
@@ -253,7 +252,7 @@ def _is_due_to_node(route: FailingRoute) -> bool:
 
 def _follows_release(service: Service, route: FailingRoute) -> bool:
     status = service.rollout.update
-    if not can_roll_back(service) or was_rolled_back(service) or status.restores_release:
+    if not can_roll_back(service):
         return False
     is_recent = 0 <= route.since_unix_ms - status.started_at_unix_ms <= _RELATED_MS
     return is_recent and list(route.spec_versions) == [service.spec_version] and not _is_due_to_node(route)

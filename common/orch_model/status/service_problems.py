@@ -473,7 +473,9 @@ class _Check:
         if not (was_rolled_back(service) and status.is_automatic_rollback):
             return None
         stack = self._snapshot.stacks.get(service.stack_id)
-        is_deployed_again = stack is not None and stack.current.deployed_at_unix_ms > status.started_at_unix_ms
+        # An update of a single service also creates a release, but it does not try this service again.
+        deploys = (each for each in (stack.current, *stack.history) if not each.is_piecemeal) if stack else ()
+        is_deployed_again = any(each.deployed_at_unix_ms > status.started_at_unix_ms for each in deploys)
         if is_deployed_again or self._now_ms - status.started_at_unix_ms >= defaults.STATUS_ROLLBACK_MS:
             return None
         abandoned = (each for each in self._tasks if each.spec_version == service.previous.spec_version)

@@ -306,7 +306,7 @@ def paused_update(service: Service, caused_by: str) -> Finding:
     advice = "Continue it when you are ready."
     command = f"orch rollout resume {_name(service)}"
     has_failed = bool(caused_by) or is_paused_by_failure(service)
-    should_roll_back = has_failed and is_update and can_roll_back(service)
+    should_roll_back = has_failed and can_roll_back(service)
     # After a failure, resuming would spread the failure, so that command is only mentioned in the advice.
     if should_roll_back:
         advice = f"Roll back, or deploy a corrected revision. `{command}` continues despite the failure."

@@ -247,6 +247,7 @@ def _stack_row(stack: Stack) -> Json:
             **images[release.number],
             "status": enum_word(RolloutPhase, release.phase).replace("_", " "),
             "isSuccessful": is_successful(release),
+            "isUndone": release.is_undone,
         }
         for release in (stack.current, *stack.history)
     ]

@@ -8,7 +8,7 @@ from orch_manager.releases.completed_work import runs_once
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.promotion import with_canary_promoted
-from orch_manager.releases.revisions import revise
+from orch_manager.releases.revisions import mark_previous_rolled_back, revise
 from orch_manager.releases.routes_and_ports import keep_routes_and_ports
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import note_last_route
@@ -46,6 +46,8 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
 
     spec = _without_canary_restarts(spec, service)
     edited = revise(service, spec)
+    if is_rollback and edited.revision != service.revision:
+        mark_previous_rolled_back(edited)
     note_last_route(edited, service, now_ms)
     edited.idle_since_unix_ms = 0  # only tasks can show that the change works
     if spec.mode != service.spec.mode:

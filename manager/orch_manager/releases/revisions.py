@@ -1,9 +1,9 @@
-"""Makes the revisions of a service, and decides which earlier one it keeps.
+"""Creates the revisions of a service, and decides which earlier revision the service keeps for a rollback.
 
-- A change of the task spec (all that replaces, resizes or moves tasks) makes a new revision.
-- A second new revision replaces the first, and never the stable revision.
-- A change in place to the stable revision makes a revision that is stable at once, since it takes over running tasks.
-- Settings and routes make no revision. If they change after a release has succeeded, they survive its rollback.
+- A change of the task spec, which is everything that replaces, resizes or moves tasks, creates a new revision.
+- If that revision is replaced before it has succeeded, it is dropped, and the service keeps its stable revision.
+- A change that applies to the stable revision's running tasks creates a revision that is stable at once.
+- Settings and routes create no revision. If they change after a release has succeeded, they survive its rollback.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from orch_model.ingress.syntax import route_name
 from orch_model.services import effects
 from orch_model.services.modes import desired_tasks, is_stopped
 from orch_model.services.pods import pod_revision, sidecar_target
-from orch_model.services.revisions import has_fallback, is_stable, is_waiting
+from orch_model.services.revisions import can_roll_back, has_fallback, is_stable, is_waiting
 from orch_model.services.rollouts import has_unfinished_update
 from orch_model.services.update_defaults import add_inferred, remove_inferred
 from orch_proto.objects_pb2 import (
@@ -26,6 +26,7 @@ from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_FAILED,
     ROLLOUT_PHASE_MONITORING,
     ROLLOUT_PHASE_PAUSED,
+    ROLLOUT_PHASE_ROLLED_BACK,
     ROLLOUT_PHASE_SUCCEEDED,
     ROLLOUT_PHASE_SUPERSEDED,
     Revision,
@@ -44,7 +45,7 @@ def revise(service: Service, spec: ServiceSpec) -> Service:
     old = service.spec
     edited = copy_of(service)
     is_new_task_spec = not effects.is_same_task_spec(old, spec)
-    if is_new_task_spec and _counts_as_succeeded(service):
+    if is_new_task_spec and (_counts_as_succeeded(service) or _interrupts_rollback(service, spec)):
         edited.stable_revision = service.revision
     has_succeeded = is_stable(service) or _is_monitored(service)
     is_settled = has_succeeded and not has_unfinished_update(service)
@@ -82,11 +83,20 @@ def _infer_for_rollback(service: Service) -> None:
 
 
 def return_to_stable(service: Service) -> None:
-    """Gives up the new revision of an editable service. The caller then restores the spec and `spec_version`."""
+    """Abandons the new revision of an editable service. The caller then restores the spec and `spec_version`."""
     stable = deepcopy(service.previous)
     _keep_as_previous(service, ROLLOUT_PHASE_SUPERSEDED)
     service.revision = service.stable_revision
     effects.copy_field(stable, service.rollout, "listening")
+
+
+def mark_previous_rolled_back(service: Service) -> None:
+    """Records in an editable service that a rollback has left its previous revision, so that none returns to it.
+
+    A revision that never succeeded keeps its phase, because it cannot be restored even with force.
+    """
+    if can_roll_back(service):
+        service.previous.phase = ROLLOUT_PHASE_ROLLED_BACK
 
 
 def forget_previous(service: Service) -> None:
@@ -109,11 +119,21 @@ def _counts_as_succeeded(service: Service) -> bool:
     if sidecar_target(service.spec.task) and pod_revision(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
     if service.rollout.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
-        return False  # the service that it is to succeed has the stable revision
+        return False  # the stable revision is that of the service whose routes it takes over
     is_first = not service.HasField("previous") or effects.is_same_task_spec(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to return.
     has_failed = service.rollout.phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
     return is_first and not (has_failed or is_waiting(service) or service.rollout.evaluation.cause == CAUSE_RESTARTING)
+
+
+def _interrupts_rollback(service: Service, spec: ServiceSpec) -> bool:
+    """Returns whether a third task spec arrives before a service's rollback has succeeded.
+
+    The revision that is being restored then becomes the stable one. Otherwise, a failure of `spec` would return to the
+    revision that the user has just rolled back.
+    """
+    is_rolling_back = has_fallback(service) and service.previous.phase == ROLLOUT_PHASE_ROLLED_BACK
+    return is_rolling_back and not effects.is_same_task_spec(service.previous.spec, spec)
 
 
 def _add_new_revision(service: Service) -> None:
@@ -154,7 +174,7 @@ def _is_rollback_step(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def _carry_over(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Repeats a change of settings or routes in the rollback target, so that it stays."""
+    """Applies a change of settings or routes to the rollback target too, so that a rollback does not undo it."""
     for path, effect in effects.changes(old, new).items():
         # Labels and routes are merged entry by entry, because the release may have changed other entries.
         if path == "annotations":
@@ -176,7 +196,7 @@ def _carry_over_labels(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) 
 
 
 def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) -> None:
-    """Keeps the target's own port and protocol where the release changed them, because they belong to the task spec."""
+    """Applies a change of routes to the rollback target, using the ports and protocols of the target's own tasks."""
 
     def by_name(spec: ServiceSpec) -> dict[str, Route]:
         return {route_name(route): route for route in copy_spec(spec).endpoint.routes}

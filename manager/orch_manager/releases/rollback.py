@@ -19,13 +19,11 @@ from orch_model.network.published_ports import protocol_name
 from orch_model.services import effects
 from orch_model.services.modes import is_scheduled
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import (
-    fails_requests,
-)
+from orch_model.services.releases import fails_requests
 from orch_model.services.revisions import can_roll_back, has_fallback
 from orch_model.services.rollout_status import start_evaluation
-from orch_model.services.rollouts import has_unfinished_update, set_wait, start_rollback, was_rolled_back
-from orch_proto.objects_pb2 import Service
+from orch_model.services.rollouts import has_unfinished_update, set_wait, start_rollback
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition
 
@@ -34,15 +32,17 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
     """Returns the spec that a manual rollback restores. The replica count is kept unless it is the only difference.
 
     Raises:
-        FailedPrecondition: no earlier revision has succeeded, or this would undo a rollback and `force` is not set.
+        FailedPrecondition: no earlier revision has succeeded, or it was rolled back itself and `force` is not set.
     """
     if not service.HasField("previous"):
         raise FailedPrecondition(what, "there is no previous specification to roll back to")
-    if was_rolled_back(service) and not force:
-        reason = "it has been rolled back already, so another rollback would restore the abandoned revision"
-        raise FailedPrecondition(what, reason, "deploy the revision that you want")
-    if not can_roll_back(service):
-        raise FailedPrecondition(what, "its previous revision never succeeded", "deploy the revision that you want")
+    advice = "deploy the revision that you want"
+    if service.previous.phase == ROLLOUT_PHASE_ROLLED_BACK:
+        if not force:
+            reason = "it has been rolled back already, so another rollback would restore the abandoned revision"
+            raise FailedPrecondition(what, reason, advice)
+    elif not can_roll_back(service):
+        raise FailedPrecondition(what, "its previous revision never succeeded", advice)
     spec = copy_spec(service.previous.spec)
     if effects.is_same_task_spec(spec, service.spec):
         spec.task.force_update = service.spec.task.force_update  # a restart cannot be undone
@@ -53,16 +53,17 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
 
 
 def note_requested_rollback(edited: Service, now_ms: int) -> None:
-    """Makes the rollout of an editable service, which has got its `rollback_spec`, a rollback."""
+    """Turns the rollout of an editable service into a rollback. The service must already have its `rollback_spec`."""
     start_rollback(edited, "rollback requested", now_ms)
 
 
 def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:
-    """Makes an editable service part of its stack's rollback. `has_succeeded` says whether that release has succeeded.
+    """Makes an editable service part of its stack's rollback.
 
-    The abandoned revision is no longer the stable one, so neither a failure nor healing can bring it back.
+    The abandoned revision stops being the stable one, so that no replacement task or automatic rollback brings it back.
+    The restored revision takes its place if `has_succeeded` says that the restored release had succeeded.
     """
-    if not is_scheduled(edited) or has_fallback(edited):  # otherwise the wait is that of a run
+    if not is_scheduled(edited) or has_fallback(edited):  # a scheduled run still waits for its dependencies
         set_wait(edited, None)
     if has_fallback(edited) and has_succeeded:
         edited.stable_revision = edited.revision
@@ -75,8 +76,8 @@ def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:
 def with_automatic_rollback(reader: StoreReader, service: Service, message: str, now_ms: int) -> Service:
     """Returns a copy of a service that returns to its stable revision. `message` says why.
 
-    Nobody could be refused here, so it goes without the routes and ports that others have taken since. Those are
-    the ones that have moved within the stack or were removed on their own.
+    An automatic rollback cannot be refused. If other services have taken some of the stable revision's routes or ports
+    in the meantime, the rollback therefore leaves those out, and names them in its message.
     """
     edited = copy_of(service)
     return_to_stable(edited)
@@ -92,7 +93,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
     note_last_route(edited, service, now_ms)
     start_evaluation(edited, now_ms)
     edited.has_completed = False
-    if service.previous.has_completed:  # an earlier migration must not meet a later schema
+    if service.previous.has_completed:  # an old migration must not run again on a newer database schema
         skip_run(edited, now_ms)
     if fails_requests(service):  # the figures explain the rollback
         edited.rollout.evaluation.figures.CopyFrom(service.rollout.evaluation.figures)
@@ -104,7 +105,7 @@ def with_automatic_rollback(reader: StoreReader, service: Service, message: str,
 
 
 def _drop_taken_ports(reader: StoreReader, service: Service, restored: ServiceSpec) -> list[str]:
-    """Takes the ports that others have published since out of the spec of a rollback. Returns their names."""
+    """Removes the ports that other services now publish from a restored spec, and returns their names."""
     ports = restored.endpoint.ports
     if not ports or ports == service.spec.endpoint.ports:
         return []

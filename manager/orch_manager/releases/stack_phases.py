@@ -83,7 +83,7 @@ class StackPhaseRecorder:
         if phase == objects.ROLLOUT_PHASE_SUCCEEDED and not finish_pending_removals(transaction, services):
             self._dirty[stack.id] = None  # success is final, so it is stored only after the last removal
         else:
-            set_phase(transaction, stack, phase)
+            _set_phase(transaction, stack, phase)
 
 
 def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
@@ -95,7 +95,7 @@ def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
 
 
-def set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:
+def _set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:
     """Stores the phase of a stack's current release."""
     if phase != stack.current.phase and not stack.pending_delete:
         edited = copy_of(stack)

@@ -1,23 +1,26 @@
-"""Reads a stack's history: what a rollback returns to, and what it needs."""
+"""Chooses the release that a stack's rollback restores, and records which releases a rollback has undone."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import filterfalse, pairwise
+from collections.abc import Callable, Iterable, Sequence
+from itertools import filterfalse
 
-from orch_manager.state.objects import used_ids
+from orch_manager.state.objects import copy_spec, used_ids
+from orch_manager.state.pods import pod_services
+from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services import effects
+from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import has_same_services, is_successful
 from orch_proto import objects_pb2 as objects
 from orch_proto.control_pb2 import StackRollback
-from orch_proto.objects_pb2 import RolloutPhase, Service, Stack, StackRelease
+from orch_proto.objects_pb2 import Network, RolloutPhase, Service, Stack, StackRelease
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition, NotFound
 
-#: Returns a release as a rollback would restore it, with the secrets and certificates that stay.
+#: Returns a release as a rollback would restore it, with the current secrets and certificates that the rollback keeps.
 Restore = Callable[[StackRelease], StackRelease]
 UNSUCCESSFUL = (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED, objects.ROLLOUT_PHASE_ROLLED_BACK)
 
@@ -25,8 +28,9 @@ UNSUCCESSFUL = (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED, obje
 def rollback_target(current: StackRelease, earlier: Sequence[StackRelease]) -> StackRelease | None:
     """Returns the last successful release before `current`, or None. `earlier` has the newest first.
 
-    Scaling, labels and renewed certificates do not use up the step: unless `current` has failed, releases with the same
-    services are skipped if another one has succeeded.
+    Unless `current` has failed, releases that differ from it only in scaling, labels or renewed certificates are
+    skipped, because the user wants to undo the last real change. The result may be a release that was undone before,
+    which the caller must not restore.
     """
     successful = _proven(earlier, current)
     if current.phase not in UNSUCCESSFUL:
@@ -34,11 +38,11 @@ def rollback_target(current: StackRelease, earlier: Sequence[StackRelease]) -> S
         for release in successful:
             if not has_same_services(_without_renewals(release), present):
                 return release
-    return successful[0] if successful else None
+    return min(successful, key=lambda release: release.is_undone, default=None)
 
 
 def _without_renewals(release: StackRelease) -> StackRelease:
-    """Returns a copy whose routes say only whether they have a certificate or passwords, and not which."""
+    """Returns a copy of a release with placeholders for its routes' certificates and passwords, for comparisons."""
     plain = StackRelease(spec=release.spec)
     for spec in plain.spec.services:
         for use in route_secrets(spec.endpoint.routes):
@@ -47,15 +51,18 @@ def _without_renewals(release: StackRelease) -> StackRelease:
 
 
 def last_successful(stack: Stack, new: StackRelease | None = None) -> StackRelease | None:
-    """Returns the newest successful release, which may be the current one. `new` is about to replace that."""
+    """Returns the newest successful release that no rollback has undone, which may be the current one.
+
+    `new` is the release that is about to become current, if there is one.
+    """
     successful = _proven((stack.current, *stack.history), new or stack.current)
-    return successful[0] if successful else None
+    return next((release for release in successful if not release.is_undone), None)
 
 
 def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[StackRelease]:
-    """Returns the successful releases, except those with a task spec that has only had 0 replicas.
+    """Returns the successful releases, except those with a task spec that has never run because it had 0 replicas.
 
-    Such a task spec matters only if its service has replicas in `latest`, because a rollback may keep that count.
+    Such a task spec only counts if its service has replicas in `latest`, because a rollback may keep that count.
     """
     successful = list(filter(is_successful, releases))
     wanted = {spec.annotations.name for spec in latest.spec.services if not _is_stopped(spec)}
@@ -101,34 +108,17 @@ def choose_release(
         raise FailedPrecondition(what, why, f"choose a release from `{history}`, and name it with --to")
     if (target := default_target(reader, stack, restore)) is None:
         raise FailedPrecondition(what, "it has no earlier successful release", f"`{history}` lists the releases")
-    if name := undone_rollback(stack, target):
-        why = f"release {target.number} would undo the rollback of {name}"
+    if target.is_undone:
+        why = f"release {target.number} has been rolled back before"
         raise FailedPrecondition(what, why, f"choose a release from `{history}`, and name it with --to")
     return target
 
 
-def undone_rollback(stack: Stack, target: StackRelease) -> str:
-    """Returns the name of a service that has been rolled back from its task spec in `target`, or an empty string."""
-    if stack.current.phase in UNSUCCESSFUL:
-        return ""
-    restored = _specs_by_name(target)
-    for release, before in pairwise((stack.current, *stack.history)):
-        if release.number <= target.number or not release.is_service_rollback or release.phase in UNSUCCESSFUL:
-            continue
-        present, abandoned = _specs_by_name(release), _specs_by_name(before)
-        for name in sorted(present.keys() & abandoned.keys() & restored.keys()):
-            was_rolled_back = not effects.is_same_task_spec(abandoned[name], present[name])
-            if was_rolled_back and effects.is_same_task_spec(abandoned[name], restored[name]):
-                return name
-    return ""
-
-
-def _specs_by_name(release: StackRelease) -> dict[str, ServiceSpec]:
-    return {spec.annotations.name: spec for spec in release.spec.services}
-
-
 def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> StackRelease | None:
-    """Prefers a release that ran the services that have replicas now: `orch service scale` makes no release."""
+    """Returns the `rollback_target` of a stack, preferably judged by the replica counts that its services have now.
+
+    Those counts may differ from the current release's, because `orch service scale` creates no release.
+    """
     scaled = StackRelease(spec=stack.current.spec, phase=stack.current.phase)
     modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
     for spec in scaled.spec.services:
@@ -150,3 +140,54 @@ def numbered_release(stack: Stack, number: int, what: str) -> StackRelease:
         kept = ", ".join(map(str, sorted(releases)))
         raise NotFound(what, f"its history has no release {number}", f"choose one of {kept}")
     return releases[number]
+
+
+# ---- recording rollbacks -----------------------------------------------------------------------------
+
+
+def note_rollback(rollback: StackRelease, earlier: Sequence[StackRelease]) -> None:
+    """Marks the releases that the rollback of a stack or service has undone. `earlier` is editable, and newest first."""
+    mark_undone(earlier, rollback.spec.services)
+    for release in earlier:
+        if release.number == rollback.restored_release:
+            release.is_undone = False  # the user has asked for it
+        elif 0 < rollback.restored_release < release.number and not has_same_services(release, rollback):
+            release.is_undone = True
+
+
+def mark_undone(releases: Sequence[StackRelease], restored: Iterable[ServiceSpec]) -> None:
+    """Marks every release that contains a revision which a rollback has left.
+
+    A service keeps only two revisions, so older releases need a record of their own.
+
+    Args:
+        releases: Editable releases, starting with the one that was current before the rollback.
+        restored: The specs that services have after the rollback, as `service_declaration` returns them.
+    """
+    by_name = [{spec.annotations.name: spec for spec in release.spec.services} for release in releases]
+    for spec in restored:
+        name = spec.annotations.name
+        abandoned = by_name[0].get(name, spec)
+        if effects.is_only_tuned(abandoned, spec):
+            continue
+        # A rollback that keeps the task spec has undone a change such as `proxy_protocol`, and not the program.
+        keeps_tasks = effects.is_same_task_spec(abandoned, spec)
+        is_same_revision = effects.is_only_tuned if keeps_tasks else effects.is_same_task_spec
+        for release, specs in zip(releases, by_name, strict=True):
+            if name in specs and is_same_revision(specs[name], abandoned):
+                release.is_undone = True
+
+
+def service_declaration(reader: StoreReader, service: Service) -> ServiceSpec:
+    """Returns a service's spec as a release stores it: with networks by name, and without restarts and autoscaling."""
+    spec = copy_spec(service.spec)
+    spec.task.force_update = 0  # A restart must not count as a new release.
+    spec.task.pod_revision = 0
+    main = pod_services(reader, service)[0].spec if sidecar_target(spec.task) else spec
+    if main.HasField("autoscale") and spec.mode.replicated.replicas:
+        # Autoscaling must not count as a new release either.
+        spec.mode.replicated.replicas = main.autoscale.min_replicas
+    for attachment in spec.task.networks:
+        if network := reader.get(Network, attachment.target):
+            attachment.target = name_of(network)
+    return spec

@@ -1,11 +1,14 @@
-"""The schema migration step that gathers the six fields in which 0.2.0 kept a rollout into `Service.rollout`."""
+"""The schema migration steps for the rollouts and rollbacks that 0.2.0 has stored."""
 
 from typing import Final
 
+from orch_manager.releases.revisions import mark_previous_rolled_back
+from orch_manager.releases.stack_releases import note_rollback
 from orch_manager.store.transaction import Transaction
+from orch_model.services.releases import is_rollback
 from orch_model.services.rollouts import RolloutEvent, pause_update, set_wait, transition
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import RolloutUpdate, Service
+from orch_proto.objects_pb2 import RolloutUpdate, Service, Stack
 
 _OLD_FIELDS: Final = (
     "old_update_status",
@@ -33,6 +36,18 @@ def migrate_rollouts(transaction: Transaction) -> None:
             transaction.update(edited)
 
 
+def mark_undone_releases(transaction: Transaction) -> None:
+    """Marks the releases that rollbacks have undone, which 0.2.0 did not record."""
+    for stack in transaction.all(Stack):
+        edited = transaction.edit(Stack, stack.id)
+        releases = [edited.current, *edited.history]
+        for index in reversed(range(len(edited.history))):
+            if is_rollback(releases[index]):
+                note_rollback(releases[index], releases[index + 1 :])
+        if edited != stack:
+            transaction.update(edited)
+
+
 def _migrate_rollout(service: Service) -> None:
     rollout = service.rollout
     rollout.phase = service.old_rollout_phase
@@ -42,6 +57,8 @@ def _migrate_rollout(service: Service) -> None:
         rollout.evaluation.CopyFrom(service.old_evaluation)
     if service.old_update_status.state:
         rollout.update.CopyFrom(_as_update(service.old_update_status))
+    if service.old_update_status.state in _ROLLBACKS or service.old_update_status.restores_release:
+        mark_previous_rolled_back(service)
     # 0.2.0 stored a pause both in the update's state and in the phase, which could lag behind.
     if service.old_update_status.state in _PAUSED:
         pause_update(service, rollout.update.message)

@@ -27,6 +27,7 @@ STEPS: Final[tuple[Callable[[Transaction], None], ...]] = (
     leftovers.migrate_image_architectures,
     leftovers.drop_node_policies,
     rollouts.migrate_rollouts,
+    rollouts.mark_undone_releases,
 )
 
 

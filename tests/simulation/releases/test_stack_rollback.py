@@ -270,7 +270,7 @@ def test_a_release_that_a_service_rollback_has_undone_returns_only_by_number(wor
     async def scenario() -> None:
         async with deployed(with_worker(shop(), "1"), with_worker(shop(V2), worker)) as cluster:
             await cluster.roll_back()
-            with pytest.raises(FailedPrecondition, match="release 2 would undo the rollback of shop_web"):
+            with pytest.raises(FailedPrecondition, match="release 2 has been rolled back before"):
                 await roll_back(cluster)
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
             assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the web UI would offer release 2"

@@ -15,8 +15,8 @@ const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 
 /** The button that returns a stack to the last successful release before the current one, if there is one. */
 export function RollBackStack({ stack }) {
-  const release = stack.releases.slice(1).find((each) => each.isSuccessful)?.number;
-  // After a rollback, that may be the release which the user has just abandoned, so offer no button.
+  const release = stack.releases.slice(1).find((each) => each.isSuccessful && !each.isUndone)?.number;
+  // A second rollback in a row is rarely what the user wants, so offer no button.
   if (!release || stack.isRolledBack) return null;
   const label = `Roll back to release ${release}`;
   return html`<${ActionButton} action="rollback-stack" name=${stack.name} release=${release} label=${label} />`;

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from orch_manager.releases.completed_work import runs_once
-from orch_manager.releases.stack_releases import last_successful, rollback_target
+from orch_manager.releases.stack_releases import last_successful, note_rollback, rollback_target
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
@@ -43,6 +43,8 @@ def push_release(reader: StoreReader, stack: Stack, release: StackRelease) -> No
         if release.restored_release and stack.current.phase in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_CANARY):
             stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
         stack.current.phase = _WHEN_REPLACED.get(stack.current.phase, stack.current.phase)
+        if release.restored_release:
+            note_rollback(release, (stack.current, *stack.history))
         services = {name_of(service): service for service in reader.find(Service, stack_id=stack.id)}
         for spec in stack.current.spec.services:
             if runs_once(spec, services.get(spec.annotations.name)):

@@ -8,6 +8,7 @@ from orch_manager.api.stacks.history import DeployStep, RequestOrigin, SeriesTra
 from orch_manager.api.stacks.snapshots import amend, declaration, is_declared, snapshot
 from orch_manager.clock import Clock, IdSource
 from orch_manager.releases.dependencies import is_stranded
+from orch_manager.releases.stack_releases import note_rollback
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
 from orch_manager.store.schema import StoreObject, copy_of
@@ -151,8 +152,8 @@ class StackMembership:
             release.keeps_pending_removals = stack.current.keeps_pending_removals
             push_release(transaction, stack, release)
         # A release that a user has partly undone must not remove the services that it was meant to replace.
-        is_undone = new is None or (isinstance(new, Service) and was_rolled_back(new))
-        if is_undone and isinstance(old, Service) and is_in_release(old):
+        is_partly_undone = new is None or (isinstance(new, Service) and was_rolled_back(new))
+        if is_partly_undone and isinstance(old, Service) and is_in_release(old):
             stack.current.keeps_pending_removals = True
         stack.current.deployed_at_unix_ms = now_ms
         if stack.current.phase != ROLLOUT_PHASE_ROLLED_BACK:
@@ -162,6 +163,8 @@ class StackMembership:
             if any(is_stranded(other, new) for other in others):
                 stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
         amend(transaction, stack.current, new or item, is_removed=new is None)
+        if request.is_rollback:
+            note_rollback(stack.current, stack.history)
         spec = stack.current.spec
         if new is None:
             members: list[_Member] = [member for kind in _STEPS for member in transaction.find(kind, stack_id=stack.id)]

@@ -14,7 +14,6 @@ from orch_manager.releases.stack_releases import (
     default_target,
     is_rolled_back,
     numbered_release,
-    undone_rollback,
 )
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.tables import StoreReader
@@ -64,7 +63,7 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
         old = stack.current
     else:
         old = default_target(reader, stack, partial(as_restored, reader, stack.id, keep_secrets=False)) or stack.current
-        if undone_rollback(stack, old):
+        if old.is_undone:
             old = stack.current
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from orch_manager.state.objects import copy_spec
-from orch_manager.state.pods import pod_services
+from orch_manager.releases.stack_releases import service_declaration
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.labels import is_obsolete
 from orch_model.services.modes import is_standalone
-from orch_model.services.pods import sidecar_target
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, StackRelease, Volume
 from orch_proto.specs_pb2 import StackSpec
@@ -64,24 +62,13 @@ def is_declared(item: Part) -> bool:
 def declaration(reader: StoreReader, item: Part) -> Any:
     """Returns an object's spec in the form in which a stack's release stores it.
 
-    The data of secrets and configs is omitted, networks are referenced by name, and the effects of restarts and
-    autoscaling are left out.
+    The data of secrets and configs is omitted.
     """
     if isinstance(item, Network | Volume):
         return item.spec
     if not isinstance(item, Service):
         return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
-    spec = copy_spec(item.spec)
-    spec.task.force_update = 0  # A restart must not count as a new release.
-    spec.task.pod_revision = 0
-    main = pod_services(reader, item)[0].spec if sidecar_target(spec.task) else spec
-    if main.HasField("autoscale") and spec.mode.replicated.replicas:
-        # Autoscaling must not count as a new release either.
-        spec.mode.replicated.replicas = main.autoscale.min_replicas
-    for attachment in spec.task.networks:
-        if network := reader.get(Network, attachment.target):
-            attachment.target = name_of(network)
-    return spec
+    return service_declaration(reader, item)
 
 
 def _entries(release: StackRelease, item: Part) -> Any:

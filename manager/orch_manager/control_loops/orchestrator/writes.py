@@ -16,7 +16,7 @@ from orch_manager.control_loops.orchestrator.rolling_update import UpdateChange,
 from orch_manager.releases.pods import added_sidecars, as_given_up, rollback_obstacle, rollout_members
 from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volumes
 from orch_manager.releases.rollback import with_automatic_rollback
-from orch_manager.releases.stack_phases import set_phase
+from orch_manager.releases.stack_releases import mark_undone, service_declaration
 from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
@@ -173,11 +173,16 @@ def _roll_back(transaction: Transaction, main: Service, sidecars: list[Service],
     now_ms = transaction.now_unix_ms
     for sidecar in added_sidecars(transaction, main):
         transaction.stage(as_given_up(sidecar))
-    for sidecar in filter(has_fallback, sidecars):
-        transaction.stage(with_automatic_rollback(transaction, sidecar, message, now_ms))
+    restored = [with_automatic_rollback(transaction, each, message, now_ms) for each in filter(has_fallback, sidecars)]
+    for sidecar in restored:
+        transaction.stage(sidecar)
     edited = with_automatic_rollback(transaction, main, message, now_ms)
     stack = transaction.get(Stack, main.stack_id)
     # A service pending removal is not part of the current release.
-    if stack is not None and not main.is_pending_removal:
-        set_phase(transaction, stack, ROLLOUT_PHASE_ROLLED_BACK)
+    if stack is not None and not stack.pending_delete and not main.is_pending_removal:
+        stack = copy_of(stack)
+        stack.current.phase = ROLLOUT_PHASE_ROLLED_BACK
+        specs = [service_declaration(transaction, each) for each in (edited, *restored)]
+        mark_undone((stack.current, *stack.history), specs)
+        transaction.stage(stack)
     return edited
