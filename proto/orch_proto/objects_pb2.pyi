@@ -1809,8 +1809,13 @@ class RouteOrPort(_message.Message):
 
     ROUTE_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
+    COVERED_ROUTE_FIELD_NUMBER: _builtins.int
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_PENDING_FIELD_NUMBER: _builtins.int
+    covered_route: _builtins.str
+    """The name of another service's new route, whose requests this service has answered so far through a route with a
+    shorter path.
+    """
     is_moving: _builtins.bool
     """Whether the route or port is moving to a new service of the stack. This service keeps it until the new service's
     rollout has succeeded.
@@ -1828,14 +1833,15 @@ class RouteOrPort(_message.Message):
         *,
         route: _types_pb2.Route | None = ...,
         port: _types_pb2.PortConfig | None = ...,
+        covered_route: _builtins.str = ...,
         is_moving: _builtins.bool = ...,
         is_pending: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["covered_route", b"covered_route", "kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_moving", b"is_moving", "is_pending", b"is_pending", "kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["covered_route", b"covered_route", "is_moving", b"is_moving", "is_pending", b"is_pending", "kind", b"kind", "port", b"port", "route", b"route"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["route", "port"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["route", "port", "covered_route"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

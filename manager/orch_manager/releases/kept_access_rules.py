@@ -1,6 +1,8 @@
 """Writes the latest access rules into the routes that a rollback restores.
 
-A host stays open only if both its latest and its restored route are. Admission, plans and the history see the result.
+A rollback must neither open a protected host nor bring back an old password, so a host is open afterwards only if both
+its latest and its restored route are open. The restored specs themselves are edited, so that admission, plans and the
+stack's history all see the rules that will apply.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from orch_proto.types_pb2 import Route
 
 
 def keep_access_rules(reader: StoreReader, owner: Service | Stack, restored: Sequence[ServiceSpec]) -> list[Route]:
-    """Edits the specs that a service or a stack returns to. Returns the routes that have got access rules."""
+    """Puts the latest access rules into the specs that a rollback restores. Returns the routes that received rules."""
     heir = Service(stack_id=owner.id, team=owner.team) if isinstance(owner, Stack) else owner
     protected = []
     for route in _routes_without_path(restored):
@@ -30,7 +32,7 @@ def keep_access_rules(reader: StoreReader, owner: Service | Stack, restored: Seq
 
 
 def kept_access_rule_warnings(earlier: Iterable[ServiceSpec], restored: Iterable[ServiceSpec]) -> list[str]:
-    """Names the hosts whose access rules `keep_access_rules` has replaced."""
+    """Returns a warning for each host whose access rules `keep_access_rules` has replaced."""
     old = {route.host: route.access_rules for route in _routes_without_path(earlier)}
     hosts = sorted(route.host for route in _routes_without_path(restored) if route.access_rules != old.get(route.host))
     return [f"{host} keeps its latest access rules: a rollback does not change who may enter" for host in hosts]

@@ -1,4 +1,8 @@
-"""Removal is the last step of a release: a pruned service is pending removal until the release has succeeded."""
+"""Decides when the services that a deploy prunes are removed.
+
+A pruned service is *pending removal*: it keeps running until the release has succeeded, so that a failed release leaves
+it serving. It stops first only if the new services need something that it cannot share, such as a writable volume.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ _ROUTE_PORTS = "ports 80 and 443"
 
 
 def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a pruned service does anything that a failed release would miss."""
+    """Returns whether a pruned service works, so that it should keep running in case the release fails."""
     if is_standalone(service) or is_job(service):
         return is_scheduled(service)
     if service.HasField("stable_revision"):
@@ -37,11 +41,11 @@ def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
 
 
 def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:
-    """Returns why pruned services cannot run beside those that a deploy writes, by ID."""
-    #: By exclusive use, who takes it over.
+    """Returns the pruned services that cannot run beside the services in `written`: the reason for each, by its ID."""
+    #: For each exclusive resource, the name of the service that takes it over.
     new_services: dict[str, str] = {}
     pod_revisions: dict[str, int] = {}
-    #: By the name of a sidecar's former target, why its pods would be incomplete.
+    #: For each service that a sidecar leaves, why its pods cannot keep running without that sidecar.
     deserted: dict[str, str] = {}
     for service in written:
         pod_revisions[name_of(service)] = pod_revision(service)
@@ -73,7 +77,7 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
 
 
 def _deserted_targets(sidecar: Service, stored: Service) -> Iterator[tuple[str, str]]:
-    """Yields the former targets beside which a sidecar cannot keep running, each with the reason."""
+    """Yields the names of the services whose pods lose a sidecar at once through this deploy, each with the reason."""
     former = sidecar_target(sidecar.previous.spec.task)
     oldest = sidecar_target(stored.previous.spec.task)
     if has_fallback(sidecar) and not keeps_sidecar_target(sidecar) and exclusive_volume(sidecar.spec):
@@ -83,7 +87,7 @@ def _deserted_targets(sidecar: Service, stored: Service) -> Iterator[tuple[str, 
 
 
 def _present_uses(service: Service | None) -> set[str]:
-    """Leaves out what only a service without replicas, or a revision that has yet to start, would use."""
+    """Returns the exclusive resources that a service uses now. A revision without tasks uses none."""
     if service is None:
         return set()
     is_scaled_to_zero = desired_tasks(service) == 0 and not is_dormant(service) and not is_job(service)
@@ -94,7 +98,10 @@ def _present_uses(service: Service | None) -> set[str]:
 
 
 def _clashes(in_use: Iterable[str], wanted: Container[str], ordered: Sequence[str]) -> Iterator[str]:
-    """Yields wanted uses that are held, or are directories above or below one. `ordered` has each with a final "/"."""
+    """Yields the wanted resources that are in use, including directories above or below one that is in use.
+
+    `ordered` has the wanted resources in sorted order, each with a trailing slash.
+    """
     for use in in_use:
         # In sorted order, whatever is in a directory comes right after it. One example is enough.
         index = bisect_left(ordered, f"{use}/")
@@ -110,7 +117,7 @@ def _place_in_pod(target: str) -> str:
 
 
 def _exclusive_uses(spec: ServiceSpec) -> set[str]:
-    """Names what a service cannot share with the service that replaces it."""
+    """Returns descriptions of the resources that a service cannot share with the service that replaces it."""
     uses = {f"volume {source}" for source in written_sources(spec)}
     for port in spec.endpoint.ports:
         if port.mode == PUBLISH_MODE_HOST and port.published_port:
@@ -128,7 +135,7 @@ def _exclusive_uses(spec: ServiceSpec) -> set[str]:
 
 
 def as_removed(service: Service, now_ms: int) -> Service:
-    """Returns a copy of a service whose tasks stop now."""
+    """Returns a copy of a service that is marked for deletion, so that its tasks stop now."""
     edited = copy_of(service)
     edited.pending_delete = True
     edited.is_pending_removal = False

@@ -7,6 +7,7 @@ import io
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import groupby
 from typing import Any
 
 import pytest
@@ -191,6 +192,32 @@ def test_routes_and_ports_pass_only_to_a_service_that_works(action: str) -> None
             await shop.api.stacks.rollback("shop")
             await shop.watch()
             assert (shop.answers(), shop.is_tidy()) == ({("web", 1)}, True)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("program", ["crashes", "crashes late"])
+def test_a_new_path_passes_only_to_a_service_that_works(program: str) -> None:
+    """Until then, the service with the shorter path keeps answering there."""
+
+    async def servers_after(shop: Shop, api: dict[str, Any]) -> list[dict[str, str]]:
+        """Deploys `api` beside `web`, and returns each successive assignment of paths to services."""
+        text = json.dumps({"services": {"web": site(1), "api": api}})
+        await shop.api.stacks.deploy(orch.load_stack(io.BytesIO(text.encode()), name="shop"))
+        seen = []
+        for _ in range(200):
+            await asyncio.sleep(0.25)
+            seen.append({route.path: each.name for each in shop.nodes[0].services for route in each.routes})
+        return [servers for servers, _ in groupby(seen)]
+
+    async def scenario() -> None:
+        path: dict[str, Any] = {"published": None, "routes": [{"host": HOST, "path": "/api/v1", "port": 80}]}
+        only_web = {"": "shop_web"}
+        async with running(web=site(1)) as shop:
+            seen = await servers_after(shop, site(2, program, **path))
+            assert seen[0] == seen[-1] == only_web
+            assert await servers_after(shop, site(3, **path)) == [only_web, only_web | {"/api/v1": "shop_api"}]
+            assert shop.is_tidy()
 
     run(scenario())
 
