@@ -32,7 +32,7 @@ from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
 from orch_model.services.canary import has_canary
 from orch_model.services.modes import desired_tasks, is_standalone, is_stopped
 from orch_model.services.releases import is_leaving
-from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollouts import has_unfinished_update
 from orch_proto.objects_pb2 import (
     CAUSE_RESTARTING,
@@ -200,6 +200,9 @@ class _Claimant:
         is_failing = has_failed or service.rollout.evaluation.cause == CAUSE_RESTARTING
         if is_failing or is_waiting(service) or has_canary(service) or is_stopped(service) or self.wait_ms:
             return False
+        # A stable service stays ready while it is scaled or restarted. One that a rollback restores needs its tasks.
+        if is_stable(service) and not (has_unfinished_update(service) and service.rollout.update.restores_release):
+            return self.can_answer
         desired = desired_tasks(service)
         return desired is not None and sum(belongs_to(task, service) for task in self._tasks) >= desired
 

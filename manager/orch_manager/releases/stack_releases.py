@@ -146,7 +146,7 @@ def numbered_release(stack: Stack, number: int, what: str) -> StackRelease:
 
 
 def note_rollback(rollback: StackRelease, earlier: Sequence[StackRelease]) -> None:
-    """Marks the releases that the rollback of a stack or service has undone. `earlier` is editable, and newest first."""
+    """Marks the releases that a stack's or service's rollback has undone. `earlier` is editable, and newest first."""
     mark_undone(earlier, rollback.spec.services)
     for release in earlier:
         if release.number == rollback.restored_release:

@@ -316,7 +316,7 @@ def test_a_label_does_not_hide_a_service_rollback() -> None:
         async with deployed(shop(), shop(V2)) as cluster:
             await cluster.roll_back()
             await cluster.deploy(shop('annotations {labels {key: "a" value: "b"}}'))
-            with pytest.raises(FailedPrecondition, match=r"release 2 .* shop_web"):
+            with pytest.raises(FailedPrecondition, match="release 2 has been rolled back before"):
                 await roll_back(cluster)
 
     run(scenario())
