@@ -31,13 +31,22 @@ from orch_manager.store.schema import KINDS, copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade import schema_migration, versions
+from orch_manager.upgrade import rollouts, schema_migration, versions
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.rollouts import update_state
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, ROLLOUT_PHASE_SUCCEEDED, Cluster, Config, Service, Task
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_COMPLETED
+from orch_proto.objects_pb2 import (
+    ROLLOUT_PHASE_CANARY,
+    ROLLOUT_PHASE_ROLLED_BACK,
+    ROLLOUT_PHASE_SUCCEEDED,
+    Cluster,
+    Config,
+    Service,
+    Stack,
+    Task,
+)
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 from orch_raft.storage import bootstrap_cluster
 from orch_rpc.backups import read_backup
 from orch_rpc.errors import InvalidArgument
@@ -46,6 +55,7 @@ from orch_support.cancellation import TaskGroup
 from support.cluster.old_release import old_python
 from support.etcd_server import EtcdServer
 from support.manager.manager_cluster import until
+from support.manager.states import state_of
 
 pytestmark = pytest.mark.guarantee("upgrades keep containers running")
 PREVIOUS, TOO_OLD = Release(DIRECTORY / PREVIOUS_RELEASE), Release(DIRECTORY / "0.1.0")
@@ -114,6 +124,20 @@ def test_a_waiting_canary_and_a_finished_update_keep_their_state() -> None:
     assert update_state(services["shop_web"]) == UPDATE_STATE_COMPLETED
     assert services["shop_web"].rollout.phase == ROLLOUT_PHASE_SUCCEEDED
     assert not any(field.name.startswith("old_") for each in services.values() for field, _ in each.ListFields())
+
+
+def test_what_an_earlier_rollback_has_undone_is_marked() -> None:
+    """0.2.0 recorded only the rollback itself, so the next one could have returned to the abandoned revision."""
+    good, bad = ({"services": [{"task": {"container": {"image": image}}}]} for image in ("good", "bad"))
+    history = [{"number": 2, "spec": bad}, {"number": 1, "spec": good}]
+    stack = Stack(id="shop", current={"number": 3, "spec": good, "restored_release": 1}, history=history)
+    web = Service(id="web", previous={"phase": ROLLOUT_PHASE_SUCCEEDED})
+    web.old_update_status.state = UPDATE_STATE_ROLLBACK_COMPLETED
+    transaction = Transaction(PendingState(state_of(stack, web)), 1)
+    rollouts.migrate_rollouts(transaction)
+    rollouts.mark_undone_releases(transaction)
+    assert [release.is_undone for release in transaction.all(Stack)[0].history] == [True, False]
+    assert transaction.all(Service)[0].previous.phase == ROLLOUT_PHASE_ROLLED_BACK
 
 
 def test_the_schema_migration_reports_no_events_about_services(tmp_path: Path) -> None:
