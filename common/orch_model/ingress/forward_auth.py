@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from orch_model.ingress.access_rules import assigned_routes, forward_auth_host, owner_key
 from orch_model.ingress.syntax import wildcard_of
+from orch_model.services.releases import is_leaving
 from orch_proto.objects_pb2 import HostAccessRules, Service
 from orch_proto.types_pb2 import AccessRules, Route
 
@@ -89,7 +90,10 @@ class ForwardAuthTargets:
     def _routes_of(self, service: Service) -> dict[str, dict[str, Route]]:
         if service.id not in self._routes:
             routes = self._routes[service.id] = {}
-            for route in assigned_routes(service):
+            # A pending route counts too. Otherwise, its address would be bound to the service that still answers it
+            # through a shorter path, which might let everybody in.
+            declared = () if is_leaving(service) else service.spec.endpoint.routes
+            for route in (*assigned_routes(service), *declared):
                 routes.setdefault(route.host, {}).setdefault(route.path, route)
         return self._routes[service.id]
 

@@ -127,5 +127,5 @@ async def test_a_failed_rollback_is_not_to_be_undone(world: Pods) -> None:
     await world.api.stacks.rollback("shop", to=2, force=True)
     await world.settle()
     problems = await world.api.cluster.status("shop")
-    assert "orch stack history shop" in [each.command for each in problems]
+    assert any("Deploy a corrected revision" in each.advice for each in problems)
     assert not [each for each in problems if each.repair or "rollback" in each.command]

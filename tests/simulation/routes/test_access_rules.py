@@ -261,6 +261,15 @@ async def test_forward_auth_does_not_fall_to_a_shorter_path(world: World) -> Non
 
 
 @simulated
+async def test_forward_auth_is_bound_to_a_new_path_whose_service_is_not_ready(world: World) -> None:
+    """The site that still answers the path must not decide who gets in."""
+    await world.deploy(site=web("auth.test"))
+    await world.settle()
+    await world.deploy(web=web(FORWARD_AUTH), site=web("auth.test"), sso=web("auth.test/verify"))
+    assert in_force(world).forward_auth_route_path == "/verify"
+
+
+@simulated
 async def test_forward_auth_is_bound_to_a_route_that_comes_later(world: World) -> None:
     """`docker stack deploy` creates one service after another. Another stack's route needs an update of the rules."""
     await world.deploy(web=web(FORWARD_AUTH), site=web("auth.test"))
@@ -379,9 +388,9 @@ async def test_a_covered_host_follows_its_wildcard(world: World) -> None:
     assert "*.x.localhost still serves it" in said(await remove(world, "shop_admin"))
     assert assigned(world) == {"*": "", "a": "ann:one"}
     await world.deploy(key="ann:two", site=web(WILDCARD), api=web(f"'*.x.localhost/api', {CLOSED}"))
-    for _ in range(2):
-        assert assigned(world) == {"*": "", "*/api": "", "a": "ann:two", "a/api": "ann:two", "a.test": "ann:two"}
-        await world.settle()
+    assert assigned(world) == {"*": "", "a": "ann:two", "a.test": "ann:two"}
+    await world.settle()
+    assert assigned(world) == {"*": "", "*/api": "", "a": "ann:two", "a/api": "ann:two", "a.test": "ann:two"}
     await world.deploy(site=web(WILDCARD), api=web("a.x.localhost/docs"))
     await world.settle()
     assert assigned(world) == {"*": "", "a/docs": "ann:two"}
