@@ -217,7 +217,7 @@ def test_live_events(manager: DockerCli, worker: DockerCli, container: str) -> N
 
 
 def test_services(manager: DockerCli) -> None:
-    """Changes converge, and a second rollback undoes the first."""
+    """Changes converge, and a second rollback does not undo the first."""
     image = "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} api"
     script = f"""
         tag test:1 test:2
@@ -231,8 +231,7 @@ def test_services(manager: DockerCli) -> None:
         service inspect --pretty api => completed
         service rollback api
         {image} => test:1
-        service rollback api
-        {image} => test:2
+        !service rollback api => rolled back already
         service update --force -d api
         service rm api all job
     """

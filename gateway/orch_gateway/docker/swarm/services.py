@@ -100,7 +100,7 @@ async def _try_update(request: ApiRequest) -> web.Response:
     services = request.backend.client.services
     warnings: list[str] = []
     if rollback == "previous":
-        updated = await services.rollback(service, force=True)  # Swarm also rolls back a rollback.
+        updated = await services.rollback(service)
     else:
         spec, warnings = read_service_spec(body, service.spec, state.networks.values())
         updated = await services.update(service, spec, registry_auth=_registry_auth(request, spec))
