@@ -175,7 +175,7 @@ def test_a_revision_with_a_volume_overlaps_with_no_other(old: Table, new: Table)
 
 @pytest.mark.parametrize("config", [{}, {"delay": "1s"}], ids=["no update_config", "update_config"])
 def test_an_existing_stack_gets_the_defaults_with_its_next_revision(config: Table) -> None:
-    """Until then its file is unchanged, although orch 0.2.0 stored Swarm's defaults for every ``update_config``."""
+    """Until then its file is unchanged, although orch 0.2.0 and Docker's client store Swarm's defaults."""
     web = written(update_config=config)
 
     async def scenario() -> None:
@@ -185,6 +185,7 @@ def test_an_existing_stack_gets_the_defaults_with_its_next_revision(config: Tabl
             old.spec.CopyFrom(as_written(cluster.web.spec))
             if config:
                 old.spec.update.order, old.spec.update.failure_action = STOP_FIRST, PAUSE
+                old.spec.update.parallelism = 1
             await cluster.store.update(lambda transaction: transaction.update(old), reason="an older release")
             await asyncio.sleep(1)
             assert (await planned(cluster, stack(web))).change == CHANGE_KIND_NONE

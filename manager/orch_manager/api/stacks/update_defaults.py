@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.releases.pod_revisions import Member, group_pods
 from orch_manager.state.pods import pod_services
 from orch_manager.store.tables import StoreReader
@@ -157,6 +158,7 @@ def _keep_stored_defaults(spec: ServiceSpec, stored: ServiceSpec) -> None:
     for key in KEYS:
         if key.get(stored) == key.swarm_default and not key.get(spec):
             key.set(spec, key.swarm_default)
-    for name in ("update", "rollback"):
-        if getattr(spec, name) == getattr(stored, name):  # An empty config equals an absent one here.
-            effects.copy_field(stored, spec, name)
+    respelled = with_current_spelling(spec, stored)
+    if respelled is not spec:
+        effects.copy_field(respelled, spec, "update")
+        effects.copy_field(respelled, spec, "rollback")
