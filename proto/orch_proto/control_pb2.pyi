@@ -985,6 +985,7 @@ class Traffic(_message.Message):
     REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
     ERRORS_PER_SECOND_FIELD_NUMBER: _builtins.int
     IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    GOOD_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
     """The number of requests since this leader took over, and how many of them got a 5xx status."""
     errors: _builtins.int
@@ -993,6 +994,8 @@ class Traffic(_message.Message):
     errors_per_second: _builtins.float
     in_flight: _builtins.int
     """The requests that were open at the nodes' last reports, including WebSockets and queued requests."""
+    good: _builtins.int
+    """For a revision: how many of `requests` got a status below 400."""
     def __init__(
         self,
         *,
@@ -1001,10 +1004,11 @@ class Traffic(_message.Message):
         requests_per_second: _builtins.float = ...,
         errors_per_second: _builtins.float = ...,
         in_flight: _builtins.int = ...,
+        good: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "errors_per_second", b"errors_per_second", "in_flight", b"in_flight", "requests", b"requests", "requests_per_second", b"requests_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "errors_per_second", b"errors_per_second", "good", b"good", "in_flight", b"in_flight", "requests", b"requests", "requests_per_second", b"requests_per_second"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -542,8 +542,12 @@ class RouteCounts(_message.Message):
     IN_FLIGHT_FIELD_NUMBER: _builtins.int
     SUCCESSES_FIELD_NUMBER: _builtins.int
     CONNECTION_ERRORS_FIELD_NUMBER: _builtins.int
-    UNANSWERED_FIELD_NUMBER: _builtins.int
+    HUNG_FIELD_NUMBER: _builtins.int
     BROKEN_RESPONSES_FIELD_NUMBER: _builtins.int
+    ABANDONED_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    OVERDUE_FIELD_NUMBER: _builtins.int
+    CLIENT_ERRORS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     host: _builtins.str
     path: _builtins.str
@@ -560,10 +564,21 @@ class RouteCounts(_message.Message):
     """For a revision: how many of `errors` are failed connections, and not a status that a task returned.
     For the route: the clients that disconnected before the proxy had connected to a task. They are not in `errors`.
     """
-    unanswered: _builtins.int
+    hung: _builtins.int
     """For a revision: the requests to tasks that hang. They are not in `errors`."""
     broken_responses: _builtins.int
     """For a revision: how many of `connection_errors` happened after a task had accepted the connection."""
+    abandoned: _builtins.int
+    """For a revision: the requests that ended before a response had begun, usually because the client gave up. They are
+    not in `errors`. Unlike `hung`, they count even if the task answers other requests.
+    """
+    waiting: _builtins.int
+    """For a revision: how many of `in_flight` have no response yet, and how many of those have waited for
+    ANALYSIS_OVERDUE_MS. Nodes of 0.2.0 report neither these two, nor `abandoned` or `client_errors`.
+    """
+    overdue: _builtins.int
+    client_errors: _builtins.int
+    """For a revision: how many of `successes` have a 4xx status."""
     def __init__(
         self,
         *,
@@ -576,12 +591,16 @@ class RouteCounts(_message.Message):
         in_flight: _builtins.int = ...,
         successes: _builtins.int | None = ...,
         connection_errors: _builtins.int = ...,
-        unanswered: _builtins.int = ...,
+        hung: _builtins.int = ...,
         broken_responses: _builtins.int = ...,
+        abandoned: _builtins.int = ...,
+        waiting: _builtins.int = ...,
+        overdue: _builtins.int = ...,
+        client_errors: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "successes", b"successes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "broken_responses", b"broken_responses", "connection_errors", b"connection_errors", "errors", b"errors", "host", b"host", "in_flight", b"in_flight", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version", "successes", b"successes", "unanswered", b"unanswered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_successes", b"_successes", "abandoned", b"abandoned", "broken_responses", b"broken_responses", "client_errors", b"client_errors", "connection_errors", b"connection_errors", "errors", b"errors", "host", b"host", "hung", b"hung", "in_flight", b"in_flight", "overdue", b"overdue", "path", b"path", "requests", b"requests", "service_id", b"service_id", "spec_version", b"spec_version", "successes", b"successes", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__successes: _TypeAlias = _typing.Literal["successes"]  # noqa: Y015
     _WhichOneofArgType__successes: _TypeAlias = _typing.Literal["_successes", b"_successes"]  # noqa: Y015

@@ -266,7 +266,7 @@ class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cause.ValueType
     CAUSE_OVERDUE: _Cause.ValueType  # 6
     """A task has missed the progress deadline."""
     CAUSE_FAILING_REQUESTS: _Cause.ValueType  # 7
-    """The new revision's error rate is significantly higher than the stable revision's. RolloutEvaluation.figures has the
+    """The new revision has failed clearly more requests than the stable revision has. RolloutEvaluation.figures has the
     counts.
     """
 
@@ -286,7 +286,7 @@ CAUSE_NOT_RESTARTED: Cause.ValueType  # 5
 CAUSE_OVERDUE: Cause.ValueType  # 6
 """A task has missed the progress deadline."""
 CAUSE_FAILING_REQUESTS: Cause.ValueType  # 7
-"""The new revision's error rate is significantly higher than the stable revision's. RolloutEvaluation.figures has the
+"""The new revision has failed clearly more requests than the stable revision has. RolloutEvaluation.figures has the
 counts.
 """
 Global___Cause: _TypeAlias = Cause  # noqa: Y015
@@ -2463,6 +2463,9 @@ class RolloutEvaluation(_message.Message):
     OLD_SERVICE_ID_FIELD_NUMBER: _builtins.int
     BASELINE_REQUESTS_FIELD_NUMBER: _builtins.int
     BASELINE_ERRORS_FIELD_NUMBER: _builtins.int
+    BASELINE_UNANSWERED_FIELD_NUMBER: _builtins.int
+    BASELINE_LONG_POLLS_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
     since_unix_ms: _builtins.int
     """When the change was made. 0 for a new service."""
     excused_until_unix_ms: _builtins.int
@@ -2479,11 +2482,18 @@ class RolloutEvaluation(_message.Message):
     stored so that the next leader has this baseline too.
     """
     baseline_errors: _builtins.int
+    baseline_unanswered: _builtins.int
+    """How many of `baseline_requests` got no response, and how many requests the stable revision usually kept waiting."""
+    baseline_long_polls: _builtins.int
     @_builtins.property
     def figures(self) -> Global___RequestFigures:
         """The request counts that failed the rollout. Set with CAUSE_FAILING_REQUESTS, and kept after the automatic rollback
         that follows.
         """
+
+    @_builtins.property
+    def doubt(self) -> Global___RequestFigures:
+        """The request counts with which the update completed, if they looked bad but did not prove a failure."""
 
     def __init__(
         self,
@@ -2496,10 +2506,13 @@ class RolloutEvaluation(_message.Message):
         old_service_id: _builtins.str = ...,
         baseline_requests: _builtins.int = ...,
         baseline_errors: _builtins.int = ...,
+        baseline_unanswered: _builtins.int = ...,
+        baseline_long_polls: _builtins.int = ...,
+        doubt: Global___RequestFigures | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "figures", b"figures"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["baseline_errors", b"baseline_errors", "baseline_requests", b"baseline_requests", "cause", b"cause", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "old_service_id", b"old_service_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["baseline_errors", b"baseline_errors", "baseline_long_polls", b"baseline_long_polls", "baseline_requests", b"baseline_requests", "baseline_unanswered", b"baseline_unanswered", "cause", b"cause", "doubt", b"doubt", "excused_until_unix_ms", b"excused_until_unix_ms", "figures", b"figures", "old_service_id", b"old_service_id", "since_unix_ms", b"since_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2507,9 +2520,7 @@ Global___RolloutEvaluation: _TypeAlias = RolloutEvaluation  # noqa: Y015
 
 @_typing.final
 class RequestFigures(_message.Message):
-    """The request and error counts that have failed a new revision's rollout, and the stable revision's counts with which
-    they were compared.
-    """
+    """The request counts of a new revision, and the stable revision's counts with which they were compared."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2517,10 +2528,15 @@ class RequestFigures(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     STABLE_REQUESTS_FIELD_NUMBER: _builtins.int
     STABLE_ERRORS_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
+    STABLE_UNANSWERED_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
     errors: _builtins.int
     stable_requests: _builtins.int
     stable_errors: _builtins.int
+    unanswered: _builtins.int
+    """The requests that got no response. They are part of the requests, but not of the errors."""
+    stable_unanswered: _builtins.int
     def __init__(
         self,
         *,
@@ -2528,10 +2544,12 @@ class RequestFigures(_message.Message):
         errors: _builtins.int = ...,
         stable_requests: _builtins.int = ...,
         stable_errors: _builtins.int = ...,
+        unanswered: _builtins.int = ...,
+        stable_unanswered: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "requests", b"requests", "stable_errors", b"stable_errors", "stable_requests", b"stable_requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "requests", b"requests", "stable_errors", b"stable_errors", "stable_requests", b"stable_requests", "stable_unanswered", b"stable_unanswered", "unanswered", b"unanswered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

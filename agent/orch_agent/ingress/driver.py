@@ -39,6 +39,7 @@ from orch_support import loggers
 log = loggers.get("ingress")
 _ROUTE_ROW: Final = "BACKEND"
 _OPEN_REQUESTS: Final = "scur"
+_OPEN_STREAMS: Final = "open_streams"
 _COLUMNS: Final = (*COUNTERS, _OPEN_REQUESTS)
 #: The placeholder for the service ID of a backend whose route was removed before this driver started.
 _UNKNOWN_SERVICE: Final = ""
@@ -466,6 +467,10 @@ class Driver:
             name, _, server = key.partition("/")
             if (name, server) in rows:
                 rows[name, server][FAILED_CALLS] = entry["conn_cnt"]
+        for key, entry in (await self.api.table(config.STREAMS_TABLE)).items():
+            name, _, server = key.partition("/")
+            if (name, server) in rows:
+                rows[name, server][_OPEN_STREAMS] = entry["conn_cur"]
         return rows
 
     def _sample(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> Sample | None:
@@ -483,7 +488,8 @@ class Driver:
         if server is None:
             now[DROPPED] = max(before[DROPPED], count_dropped(now, in_flight))
         self._counted[key] = now
-        return Sample(backend.route, server, now - before, in_flight) if backend.route else None
+        streams = int(row.get(_OPEN_STREAMS, 0))
+        return Sample(backend.route, server, now - before, in_flight, streams) if backend.route else None
 
     def _report_final(self, backend: Backend, server: ServerKey | None, row: Mapping[str, str]) -> None:
         if (sample := self._sample(backend, server, row)) is not None:

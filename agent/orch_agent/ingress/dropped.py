@@ -12,11 +12,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from orch_agent.ingress.reports import COUNTERS, Sample
+from orch_agent.ingress.reports import STATUSES, Sample
 
 #: The name of the counter of dropped requests, which the agent adds to the sample of a whole route.
 DROPPED: Final = "dropped"
-_STATUSES: Final = tuple(name for name in COUNTERS if name.startswith("hrsp_"))
 #: HAProxy's counters for the attempts at a server that end without a status: retries, redispatches, connection errors,
 #: response errors and client aborts.
 _FAILURES: Final = ("wretr", "wredis", "econ", "eresp", "cli_abrt")
@@ -27,7 +26,7 @@ def count_dropped(counters: Mapping[str, int], in_flight: int) -> int:
 
     Requests that the client aborted are not included, because HAProxy records a status for them.
     """
-    return counters.get("stot", 0) - in_flight - sum(counters.get(name, 0) for name in _STATUSES)
+    return counters.get("stot", 0) - in_flight - sum(counters.get(name, 0) for name in STATUSES)
 
 
 def with_dropped_as_errors(samples: Sequence[Sample]) -> list[Sample]:
@@ -48,7 +47,7 @@ def with_dropped_as_errors(samples: Sequence[Sample]) -> list[Sample]:
 
 
 def _unexplained(server: Sample) -> int:
-    ended = sum(server.increase.get(name, 0) for name in (*_STATUSES, *_FAILURES))
+    ended = sum(server.increase.get(name, 0) for name in (*STATUSES, *_FAILURES))
     return max(0, server.increase.get("stot", 0) - server.in_flight - ended)
 
 

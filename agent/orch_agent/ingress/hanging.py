@@ -37,8 +37,8 @@ class HangDetector:
     def __init__(self) -> None:
         self._silences: dict[tuple[RouteKey, ServerKey], _Silence] = {}
 
-    def unanswered(self, samples: Sequence[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
-        """Returns how many requests newly count as unanswered because their task hangs, by route and revision.
+    def hung_requests(self, samples: Sequence[Sample], now_s: float) -> Counter[tuple[RouteKey, int]]:
+        """Returns how many requests are newly found to have gone to a task that hangs, by route and revision.
 
         `samples` must have the latest sample of every route and server. Each request is counted only once.
         """

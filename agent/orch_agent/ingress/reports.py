@@ -9,11 +9,11 @@ from typing import Final
 from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_model.usage import RESPONSE_BOUNDS_MS
 
-#: The columns of ``show stat`` that are monotonic counters. Responses are counted when they end.
-COUNTERS: Final = (
-    *("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt", "srv_abrt"),
-    *("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other"),
-)
+#: The columns of ``show stat`` that count responses by status. A server's responses are counted when they begin, and a
+#: route's when they end.
+STATUSES: Final = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other")
+#: The columns of ``show stat`` that are monotonic counters.
+COUNTERS: Final = ("stot", "wretr", "wredis", "econ", "eresp", "cli_abrt", "srv_abrt", *STATUSES)
 #: Additional counters of a whole route: the number of its responses in each time bucket of `RESPONSE_BOUNDS_MS`.
 TIME_COUNTERS: Final = tuple(f"gpc{bucket}" for bucket in range(len(RESPONSE_BOUNDS_MS)))
 #: An additional counter of a server: the number of its failed gRPC calls. They are also counted as 2xx responses.
@@ -32,6 +32,8 @@ class Sample:
     increase: Mapping[str, int]
     #: The number of open requests, including queued ones and WebSockets.
     in_flight: int
+    #: For a server: how many of the open requests are WebSockets or event streams.
+    streams: int = 0
 
 
 @dataclass(frozen=True, slots=True)

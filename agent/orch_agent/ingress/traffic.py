@@ -18,10 +18,11 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from orch_agent.assignments import AssignedObjects
-from orch_agent.ingress.desired import RouteKey
+from orch_agent.ingress.desired import RouteKey, ServerKey
 from orch_agent.ingress.hanging import HangDetector
 from orch_agent.ingress.reports import FAILED_CALLS, TIME_COUNTERS, Sample
 from orch_agent.ingress.service import Ingress
+from orch_agent.ingress.unanswered import WaitingRequests
 from orch_model.usage import RESPONSE_BOUNDS_MS
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import RequestsQueued, RouteCounts, TrafficReport
@@ -46,6 +47,9 @@ class _Series:
     requests: int = 0
     errors: int = 0
     in_flight: int = 0
+    #: For a revision: the open requests that have no response yet, and how many of them are overdue.
+    waiting: int = 0
+    overdue: int = 0
     #: How many of the requests and errors the leader has been told about.
     reported_requests: int = 0
     reported_errors: int = 0
@@ -71,9 +75,11 @@ class TrafficCounter:
         self._series: dict[tuple[RouteKey, int], _Series] = {}
         self._reported_at_s = time.monotonic()
         self._hangs = HangDetector()
+        self._waiting: dict[tuple[RouteKey, ServerKey], WaitingRequests] = {}
+        self._has_sampled = False
         self._queued: set[str] = set()
         self._has_queued = asyncio.Event()
-        ingress.observers.on_final = self._add
+        ingress.observers.on_final = self._add_final
         ingress.observers.on_wake = self._note_queued
 
     async def next_queued(self) -> RequestsQueued:
@@ -110,8 +116,12 @@ class TrafficCounter:
                 counts.requests = min(requests, MAX_UINT32)
                 counts.errors = min(errors, MAX_UINT32)
                 counts.successes = min(series.results["successes"], MAX_UINT32)
+                counts.client_errors = min(series.results["client_errors"], MAX_UINT32)
                 counts.connection_errors = min(series.results["connection_errors"], MAX_UINT32)
-                counts.unanswered = min(series.results["unanswered"], MAX_UINT32)
+                counts.hung = min(series.results["hung"], MAX_UINT32)
+                counts.abandoned = min(series.results["abandoned"], MAX_UINT32)
+                counts.waiting = series.waiting
+                counts.overdue = series.overdue
                 counts.broken_responses = min(series.results["broken_responses"], MAX_UINT32)
                 series.results.clear()
                 report.counts.append(counts)
@@ -181,11 +191,29 @@ class TrafficCounter:
     async def _sample(self) -> None:
         samples = await self._ingress.samples()
         for series in self._series.values():
-            series.in_flight = 0
+            series.in_flight = series.waiting = series.overdue = 0
+        now_s = time.monotonic()
+        before, self._waiting = self._waiting, {}
         for sample in samples:
             self._add(sample)
-        for key, count in self._hangs.unanswered(samples, time.monotonic()).items():
-            self._series[key].results["unanswered"] += count
+            if sample.server is not None:
+                waiting = before.get((sample.route, sample.server)) or WaitingRequests()
+                self._waiting[sample.route, sample.server] = waiting
+                series = self._series[sample.route, sample.server.spec_version]
+                series.results["abandoned"] += waiting.update(sample, now_s, is_adopted=not self._has_sampled)
+                series.waiting += waiting.count
+                series.overdue += waiting.overdue
+        self._has_sampled |= bool(samples)
+        for key, count in self._hangs.hung_requests(samples, now_s).items():
+            self._series[key].results["hung"] += count
+
+    def _add_final(self, sample: Sample) -> None:
+        """Adds the last sample of a server or a route that is being deleted."""
+        self._add(sample)
+        if sample.server is not None:
+            waiting = self._waiting.pop((sample.route, sample.server), WaitingRequests())
+            series = self._series[sample.route, sample.server.spec_version]
+            series.results["abandoned"] += waiting.update(sample, time.monotonic())
 
     def _add(self, sample: Sample) -> None:
         key = (sample.route, sample.server.spec_version if sample.server else 0)
@@ -215,6 +243,7 @@ class TrafficCounter:
             series.errors = min(series.requests, sums["hrsp_5xx"] + sums["econ"] + sums["eresp"] + sums[FAILED_CALLS])
             answered = sum(increase[f"hrsp_{code}"] for code in _CODES if code != "5xx")
             series.results["successes"] += max(0, answered - increase[FAILED_CALLS])
+            series.results["client_errors"] += increase["hrsp_4xx"]
             series.results["connection_errors"] += increase["econ"] + increase["eresp"]
             series.results["broken_responses"] += increase["eresp"]
             # If a task returns a status above 599, the route also counts it as "other", but it is no connection error.

@@ -12,6 +12,7 @@ from orch_model.services.canary import promotion_refusal
 from orch_model.services.modes import routes_to_tasks
 from orch_model.services.releases import compared_revisions
 from orch_proto import defaults
+from orch_proto.control_pb2 import Traffic
 from orch_proto.defaults import HTTP_PORT, HTTPS_PORT
 from orch_proto.objects_pb2 import CERTIFICATE_SOURCE_LOCAL, Service
 
@@ -78,7 +79,7 @@ async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
     statistics, and gets only that line.
     """
     if not service.spec.endpoint.routes:
-        return _promotion_lines(service)
+        return _promotion_lines(service, 0)
     routes = await cluster.routes.traffic(service.id)
     rows = []
     for name, revision in zip(("canary", "stable"), compared_revisions(service), strict=True):
@@ -87,15 +88,16 @@ async def canary_table(cluster: orch.Client, service: Service) -> list[str]:
         errors = sum(each.errors for each in counts)
         rate = sum(each.requests_per_second for each in counts)
         rows.append([name, str(requests), f"{rate:.1f}", f"{errors} ({errors / max(1, requests):.1%})"])
-    return [*table_lines(["REVISION", "REQUESTS", "PER SECOND", "ERRORS"], rows), *_promotion_lines(service)]
+    good = sum(route.revisions.get(service.spec_version, Traffic()).good for route in routes)
+    return [*table_lines(["REVISION", "REQUESTS", "PER SECOND", "ERRORS"], rows), *_promotion_lines(service, good)]
 
 
-def _promotion_lines(service: Service) -> list[str]:
+def _promotion_lines(service: Service, good_answers: int) -> list[str]:
     after_ms = service.spec.canary.promote_after_ms
     if not after_ms or promotion_refusal(service):
         return []
     line = f"It is promoted once it has run for {as_duration(after_ms)}"
     if routes_to_tasks(service.spec):
-        line += f" and has had {defaults.PROMOTION_REQUESTS} requests"
+        line += f" and has given {defaults.PROMOTION_REQUESTS} good answers ({good_answers} so far)"
         line += f", with at most {defaults.ANALYSIS_MARGIN_PERCENT}% errors"
     return [f"{line}."]

@@ -17,6 +17,7 @@ from orch_proto.objects_pb2 import (
     CAUSE_FAILING_REQUESTS,
     ROLLOUT_PHASE_MONITORING,
     ROLLOUT_PHASE_SUCCEEDED,
+    RequestFigures,
     Service,
     Stack,
     StackRelease,
@@ -119,11 +120,18 @@ def request_failure(service: Service) -> str:
     """
     if not service.rollout.evaluation.HasField("figures"):
         return ""
-    figures = service.rollout.evaluation.figures
-    return (
-        f"the new revision failed {figures.errors} of {figures.requests} requests, "
-        f"and the stable revision {figures.stable_errors} of {figures.stable_requests}"
-    )
+    return describe_figures(service.rollout.evaluation.figures)
+
+
+def describe_figures(figures: RequestFigures) -> str:
+    """Returns a clause that says how many requests the new revision and the stable revision have failed."""
+    new = f"the new revision failed {figures.errors + figures.unanswered} of {figures.requests} requests"
+    if figures.unanswered:
+        new += f" ({figures.unanswered} got no answer)"
+    if not figures.stable_requests:
+        return f"{new}, and the stable revision had none"
+    stable_failed = figures.stable_errors + figures.stable_unanswered
+    return f"{new}, and the stable revision {stable_failed} of {figures.stable_requests}"
 
 
 def is_leaving(service: Service) -> bool:

@@ -124,6 +124,8 @@ def start_evaluation(service: Service, now_ms: int) -> None:
         evaluation.old_service_id = service.rollout.evaluation.old_service_id
         evaluation.baseline_requests = service.rollout.evaluation.baseline_requests
         evaluation.baseline_errors = service.rollout.evaluation.baseline_errors
+        evaluation.baseline_unanswered = service.rollout.evaluation.baseline_unanswered
+        evaluation.baseline_long_polls = service.rollout.evaluation.baseline_long_polls
     service.rollout.evaluation.CopyFrom(evaluation)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from orch_model.services.readiness import describe_ports
+from orch_model.services.releases import describe_figures
 from orch_proto.objects_pb2 import Service, Task
 from orch_support.units import format_duration_ms
 
@@ -21,6 +22,10 @@ def rollout_warnings(service: Service, tasks: Sequence[Task], since_unix_ms: int
     new = [task for task in tasks if task.meta.created_at_unix_ms >= since_unix_ms]
     if reason := next((task.stop_first_reason for task in new if task.stop_first_reason), ""):
         yield f"{name} had no room for start-first, so old tasks stopped first: {reason}"
+    evaluation = service.rollout.evaluation
+    changed_at_ms = max(service.meta.created_at_unix_ms, service.rollout.update.completed_at_unix_ms)
+    if evaluation.HasField("doubt") and changed_at_ms >= since_unix_ms:
+        yield f"{name} may not work: {describe_figures(evaluation.doubt)}; check `orch service logs {name}`"
     if late := next((task for task in new if task.running_since_unix_ms and task.status.closed_ports), None):
         ports = describe_ports(late.status.closed_ports)
         timeout = format_duration_ms(late.port_wait.timeout_ms)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from copy import deepcopy
 from functools import cached_property
 
-from orch_manager.releases.http_errors import baseline_due_ms
+from orch_manager.releases.error_rate_analysis import baseline_due_ms
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.state.routes import note_last_route
@@ -174,7 +174,7 @@ class _Claimant:
         self.declared = _declared(service, service.spec)
         #: What its stable revision declares, while it has a new revision.
         self.stable = _declared(service, service.previous.spec) if has_fallback(service) else {}
-        #: Editable copies of `Service.routes_and_ports`, and of the service that `http_errors` compares this one with.
+        #: Editable copies of `Service.routes_and_ports`, and of the ID of the old service for error-rate analysis.
         self.listed = _by_key(service.routes_and_ports)
         self.old_service_id = service.rollout.evaluation.old_service_id
         #: How long a new leader must still count the old service's requests, to have figures to compare with.

@@ -26,7 +26,7 @@ from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.network_checks.checker import NetworkChecker
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
-from orch_manager.releases.http_errors import ErrorRateAnalyzer
+from orch_manager.releases.error_rate_analysis import ErrorRateAnalyzer
 from orch_manager.releases.routes_and_ports import RouteAndPortMover
 from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.store.store import Store

@@ -95,7 +95,7 @@ class ResultTable:
         is_truncated = len(counts) >= defaults.TRAFFIC_REPORT_ITEMS
         with self._lock:
             for (service_id, route), rows in by_route.items():
-                has_trouble = any(each.errors or each.connection_errors or each.unanswered for each in rows)
+                has_trouble = any(each.errors or each.connection_errors or each.hung for each in rows)
                 if (
                     has_trouble
                     or _has_queued_requests(rows)
@@ -127,8 +127,8 @@ def _results(node_id: str, rows: Sequence[RouteCounts], *, is_truncated: bool) -
         results.successes_by_node[node_id] += each.successes
         causes[FailingRoute.CAUSE_ERROR_STATUS] += max(0, each.errors - each.connection_errors)
         causes[FailingRoute.CAUSE_CONNECTION] += each.connection_errors
-        causes[FailingRoute.CAUSE_NO_ANSWER] += each.unanswered
-        if each.spec_version and (each.errors or each.unanswered):
+        causes[FailingRoute.CAUSE_NO_ANSWER] += each.hung
+        if each.spec_version and (each.errors or each.hung):
             results.failing_revisions.add(each.spec_version)
     of_route = [each for each in rows if not each.spec_version]
     causes[FailingRoute.CAUSE_CONNECTION] += sum(each.connection_errors for each in of_route)

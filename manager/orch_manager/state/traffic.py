@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
+from dataclasses import replace
 from functools import cache
 from typing import Final, NamedTuple
 
 from orch_manager.clock import Clock
 from orch_manager.state.cpu_usage import CpuTable
-from orch_manager.state.request_counts import AnswerHistory
+from orch_manager.state.request_counts import AnswerHistory, Tally
 from orch_manager.state.route_results import HostAndPath, ResultTable
 from orch_manager.state.routes import is_ingress
 from orch_manager.store.tables import StoreReader
@@ -44,7 +45,7 @@ class TrafficTable:
     def __init__(self, reader: StoreReader, clock: Clock) -> None:
         self._reader = reader
         self._clock = clock
-        #: The running totals by service ID and route. Only `requests` and `errors` are set.
+        #: The running totals by service ID and route. The rates and `in_flight` are not set.
         self._totals: dict[str, dict[HostAndPath, RouteTraffic]] = {}
         #: Each node's recent reports, oldest first.
         self._reports: dict[str, list[_Received]] = {}
@@ -56,6 +57,8 @@ class TrafficTable:
         self.requested: set[str] = set()
         #: The request histories by service ID and revision, summed over all of the service's routes.
         self._answers: dict[str, dict[int, AnswerHistory]] = {}
+        #: The entries of each node's latest report that have waiting requests, by node ID and service ID.
+        self._waiting: dict[str, dict[str, list[RouteCounts]]] = {}
         #: The IDs of the services in a rollout that have new request counts, until `ErrorRateAnalyzer` takes them.
         self.answered: set[str] = set()
         #: `has_news` says whether `requested` has grown. `on_news` is called when `requested`, `answered` or `results`
@@ -72,6 +75,7 @@ class TrafficTable:
         """Discards all request counts, reports and route results."""
         for table in (self._totals, self._reports, self._last_request_s, self.requested, self._answers, self.answered):
             table.clear()
+        self._waiting.clear()
         self.results.take()
 
     def drop_node(self, node_id: str) -> None:
@@ -80,6 +84,7 @@ class TrafficTable:
         The time is noted as a gap in the data, because the node's last requests may not have been reported.
         """
         self.cpu.drop_node(node_id)
+        self._waiting.pop(node_id, None)
         if self._reports.pop(node_id, None):
             self._gap_s = self._clock.monotonic_s()
 
@@ -122,7 +127,7 @@ class TrafficTable:
         for each in counts:
             self._add_to_totals(each)
         now_s = self._clock.monotonic_s()
-        self._record_answers(counts, now_s)
+        self._record_answers(node_id, counts, now_s)
         had_no_results = self.results.is_empty
         self.results.record(node_id, counts)
         if had_no_results and not self.results.is_empty:
@@ -151,18 +156,23 @@ class TrafficTable:
             route = totals[counts.host, counts.path] = deepcopy(route)
         traffic = route.revisions[counts.spec_version] if counts.spec_version else route.total
         traffic.requests = min(traffic.requests + counts.requests, MAX_INT64)
+        traffic.good = min(traffic.good + _ended(counts).good, MAX_INT64)
         traffic.errors = min(traffic.errors + counts.errors, MAX_INT64)
 
-    def _record_answers(self, counts: Iterable[RouteCounts], now_s: float) -> None:
+    def _record_answers(self, node_id: str, counts: Iterable[RouteCounts], now_s: float) -> None:
         """Adds a report's counts to the request histories of each service's new and stable revisions.
 
         Both histories are replaced in one step. Otherwise a reader could see a fault that affects both revisions in
         only one of them.
         """
         by_service: dict[str, list[RouteCounts]] = {}
+        waiting: dict[str, list[RouteCounts]] = {}
         for each in counts:
-            if each.spec_version and (each.requests or each.errors):
+            if each.spec_version and (each.waiting or _ended(each).requests):
                 by_service.setdefault(each.service_id, []).append(each)
+            if each.waiting:
+                waiting.setdefault(each.service_id, []).append(each)
+        self._waiting[node_id] = waiting
         for service_id, own in by_service.items():
             service = self._reader.get(Service, service_id)
             if service is None:
@@ -170,17 +180,24 @@ class TrafficTable:
             histories = dict(zip(compared_revisions(service), self.answers(service), strict=True))
             for each in own:
                 if history := histories.get(each.spec_version):
-                    histories[each.spec_version] = history.with_report(each.requests, each.errors, now_s)
+                    histories[each.spec_version] = history.with_report(_ended(each), now_s)
             self._answers[service_id] = histories
             if has_new_revision(service) or service.rollout.evaluation.old_service_id:
                 self.answered.add(service_id)
                 self.on_news()
 
     def answers(self, service: Service) -> tuple[AnswerHistory, AnswerHistory]:
-        """Returns the request and error histories of a service's new and stable revisions, in that order."""
+        """Returns the request histories of a service's new and stable revisions, in that order."""
         histories = self._answers.get(service.id, {})
+        rows = [each for by_service in list(self._waiting.values()) for each in by_service.get(service.id, ())]
+
+        def history(revision: int) -> AnswerHistory:
+            waiting = sum(each.waiting for each in rows if each.spec_version == revision)
+            overdue = sum(each.overdue for each in rows if each.spec_version == revision)
+            return replace(histories.get(revision, AnswerHistory()), waiting=waiting, overdue=overdue)
+
         new, stable = compared_revisions(service)
-        return histories.get(new, AnswerHistory()), histories.get(stable, AnswerHistory())
+        return history(new), history(stable)
 
     def record_requests(self, node_id: str, service_ids: Iterable[str]) -> None:
         """Records that an ingress node has received requests for these services, which wakes those scaled to zero."""
@@ -221,6 +238,16 @@ class TrafficTable:
         for reports in list(self._reports.values()):
             _add_rates(found, [each.report for each in reports])
         return [found[key] for key in sorted(found)]
+
+
+def _ended(counts: RouteCounts) -> Tally:
+    """Returns the requests to a revision that have got a response, have failed or were abandoned in one report."""
+    return Tally(
+        requests=counts.successes + counts.errors + counts.abandoned,
+        good=max(0, counts.successes - counts.client_errors),
+        errors=counts.errors,
+        unanswered=counts.abandoned,
+    )
 
 
 def _add_rates(routes: Mapping[tuple[str, str, str], RouteTraffic], reports: list[TrafficReport]) -> None:

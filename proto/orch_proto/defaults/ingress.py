@@ -67,14 +67,14 @@ ROUTE_PATIENT_HANG_MS: Final = _group.add(
     "long polls are shorter; an h2c task gets this long even after a client has given up",
 )
 ANALYSIS_ERRORS: Final = _group.add(
-    "minimum number of errors for error-rate analysis to fail a new revision",
+    "minimum number of failed requests to fail a new revision that also gives good answers",
     10,
     "count",
     "default",
     "starting a task may cause a few errors",
 )
 ANALYSIS_STABLE_REQUESTS: Final = _group.add(
-    "minimum number of requests to the stable revision for a baseline error rate",
+    "minimum number of requests in a span of the stable revision's baseline, if it has had that many",
     5,
     "count",
     "default",
@@ -86,6 +86,34 @@ ANALYSIS_MARGIN_PERCENT: Final = _group.add(
     "count",
     "default",
     "only a clear failure is acted on",
+)
+ANALYSIS_UNANSWERED_MARGIN_PERCENT: Final = _group.add(
+    "the same margin for errors and unanswered requests together",
+    20,
+    "count",
+    "default",
+    "clients also give up for reasons of their own, and on a task whose caches are cold",
+)
+ANALYSIS_OVERDUE_MS: Final = _group.add(
+    "time after which an open request without a response counts as unanswered",
+    15_000,
+    "ms",
+    "default",
+    "a task's first responses may be slow",
+)
+ANALYSIS_QUIET_FAILURES: Final = _group.add(
+    "minimum number of failed requests to fail a new revision that has given no good answer",
+    3,
+    "count",
+    "default",
+    "a quiet site gets few requests during a rollout",
+)
+ANALYSIS_UNDECIDED_MS: Final = _group.add(
+    "longest extension of the monitor period while the requests leave a rollout undecided",
+    30_000,
+    "ms",
+    "default",
+    "enough for clients to give up on a task that hangs",
 )
 ANALYSIS_RECENT_MS: Final = _group.add(
     "window for a new revision's recent error rate",
@@ -109,7 +137,7 @@ ANALYSIS_REPORT_PERIODS: Final = _group.add(
     "an unresponsive node cannot block the rollout",
 )
 PROMOTION_REQUESTS: Final = _group.add(
-    "minimum number of requests for canary.promote_after",
+    "minimum number of good answers for canary.promote_after",
     20,
     "count",
     "default",

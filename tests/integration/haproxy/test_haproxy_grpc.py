@@ -204,5 +204,5 @@ async def test_streams_outlast_the_timeout_for_clients(harness: Harness) -> None
 def test_silent_streams_are_a_hang_only_if_a_client_gives_up() -> None:
     detector, key, server = HangDetector(), RouteKey("web", "shop.test", ""), ServerKey.parse("web.a.1.80.h2c")
     for now_s in (0, 1000):
-        assert not detector.unanswered([Sample(key, server, {"stot": 3}, 3)], now_s)
-    assert detector.unanswered([Sample(key, server, {"cli_abrt": 1}, 5)], 1001) == {(key, 1): 6}
+        assert not detector.hung_requests([Sample(key, server, {"stot": 3}, 3)], now_s)
+    assert detector.hung_requests([Sample(key, server, {"cli_abrt": 1}, 5)], 1001) == {(key, 1): 6}

@@ -109,14 +109,14 @@ async def test_a_canarys_errors_show_apart(harness: Harness) -> None:
 
 @with_harness()
 async def test_reports_tell_a_hang_from_slow_answers(harness: Harness) -> None:
-    """Requests are unanswered once a client has given up. Open WebSockets have had their answer."""
+    """A task hangs once a client has given up. Open WebSockets have had their answer."""
     traffic, totals = TrafficCounter(harness.ingress, lambda: harness.assigned), Counter[str]()
 
     async def count() -> Counter[str]:
         report = await traffic.report()
         assert report is not None
         for each in report.counts:
-            totals.update(successes=each.successes, unanswered=each.unanswered, broken=each.connection_errors)
+            totals.update(successes=each.successes, hung=each.hung, broken=each.connection_errors)
         return +totals
 
     await harness.assign("web", SHOP, tasks=["t1"])
@@ -130,8 +130,88 @@ async def test_reports_tell_a_hang_from_slow_answers(harness: Harness) -> None:
         await until(lambda: harness.connections["t1"] == 4)
         assert await count() == {"successes": 1}
         clients[0].writer.close()
-        while await count() != {"successes": 1, "unanswered": 3}:  # noqa: ASYNC110 -- the harness has a deadline
+        while await count() != {"successes": 1, "hung": 3}:  # noqa: ASYNC110 -- the harness has a deadline
             await asyncio.sleep(0.02)
+
+
+@with_harness()
+async def test_reports_count_the_requests_without_a_response(harness: Harness) -> None:
+    """They wait, become overdue, and are abandoned or answered. Streams and downloads never count."""
+    traffic, totals = TrafficCounter(harness.ingress, lambda: harness.assigned), Counter[str]()
+
+    async def reaches(**expected: int) -> None:
+        while True:
+            report = await traffic.report()
+            assert report is not None
+            gauges = Counter[str]()
+            for each in report.counts:
+                totals.update(successes=each.successes, abandoned=each.abandoned, errors=each.errors)
+                gauges.update(waiting=each.waiting, overdue=each.overdue)
+                gauges.update(in_flight=each.in_flight if each.spec_version else 0)
+            if totals + gauges == expected:
+                return
+            assert totals["abandoned"] <= expected.get("abandoned", 0)
+            await asyncio.sleep(0.02)
+
+    async def get(path: str) -> asyncio.StreamWriter:
+        client = await harness.connect("shop.test")
+        client.writer.write(f"GET {path} HTTP/1.1\r\nHost: shop.test\r\n\r\n".encode())
+        return client.writer
+
+    await harness.assign("web", SHOP, tasks=["t1"])
+    await reaches()
+    socket = await harness.connect("shop.test")
+    await socket.ask("/", UPGRADE)
+    streams = [socket.writer, await get("/events")]
+    download = await get("/stream")
+    slow = [await get("/slow") for _ in range(3)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(defaults, "ANALYSIS_OVERDUE_MS", 3_600_000)
+        await reaches(successes=3, waiting=3, in_flight=6)
+        patch.setattr(defaults, "ANALYSIS_OVERDUE_MS", 0)
+        await reaches(successes=3, waiting=3, overdue=3, in_flight=6)
+        download.transport.abort()
+        await reaches(successes=3, waiting=3, overdue=3, in_flight=5)
+        slow[0].close()
+        await reaches(successes=3, abandoned=1, waiting=2, overdue=2, in_flight=4)
+        harness.release.set()
+        await reaches(successes=5, abandoned=1, in_flight=2)
+        for writer in streams:
+            writer.transport.abort()
+        await reaches(successes=5, abandoned=1)
+
+
+@with_harness()
+async def test_reports_tell_404_from_good_answers(harness: Harness) -> None:
+    """A scanner must not be able to promote a canary."""
+
+    async def not_found(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    harness.programs["t1"] = not_found
+    await harness.assign("web", SHOP, tasks=["t1"])
+    client = await harness.connect("shop.test")
+    await client.ask("/")
+    report = await TrafficCounter(harness.ingress, lambda: harness.assigned).report()
+    assert report is not None
+    assert [(each.successes, each.client_errors) for each in report.counts if each.spec_version] == [(1, 1)]
+
+
+@with_harness()
+async def test_a_new_agent_finds_the_long_polls_that_are_open(harness: Harness) -> None:
+    """Otherwise they would be missing from the stable revision's figures, and count against the next revision."""
+    await harness.assign("web", SHOP, tasks=["t1"])
+    socket, poll = [await harness.connect("shop.test") for _ in range(2)]
+    await socket.ask("/", UPGRADE)
+    poll.writer.write(b"GET /slow HTTP/1.1\r\nHost: shop.test\r\n\r\n")
+    await until(lambda: harness.waiting)
+    await harness.restart_agent()
+    await until(lambda: harness.ingress.is_serving)
+    report = await TrafficCounter(harness.ingress, lambda: harness.assigned).report()
+    assert report is not None
+    assert [(each.in_flight, each.waiting) for each in report.counts if each.spec_version] == [(2, 1)]
 
 
 @with_harness()
@@ -153,7 +233,7 @@ async def test_a_wrong_port_is_no_hang(harness: Harness) -> None:
         report = await traffic.report()
     assert report is not None
     whole, revision = report.counts
-    assert (whole.errors + whole.connection_errors, revision.unanswered, revision.successes) == (3, 0, 0)
+    assert (whole.errors + whole.connection_errors, revision.hung, revision.successes) == (3, 0, 0)
 
 
 @with_harness()

@@ -12,16 +12,19 @@ import pytest
 
 import orch
 from orch._convergence.wait import last_progress
-from orch_manager.releases.http_errors import ErrorRateAnalyzer
+from orch_cli.output.routes import canary_table
+from orch_manager.releases.error_rate_analysis import ErrorRateAnalyzer
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion
+from orch_model.services.rollout_warnings import rollout_warnings
+from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 - a fixture
 from support.simulation.idle_harness import HOST, PERIOD_S, ROUTE
 from support.simulation.reports import problems
-from support.simulation.shop_harness import ROLL_BACK, Cluster, deployed, request, shop, web_tasks
+from support.simulation.shop_harness import ROLL_BACK, START_FIRST, Cluster, deployed, request, shop, web_tasks
 from support.simulation.virtual_time import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the stable revision keeps serving")]
@@ -30,14 +33,19 @@ CANARY = "canary {replicas: 1 promote_after_ms: 30000}"
 CONTINUE = "update {failure_action: FAILURE_ACTION_CONTINUE}"
 PAUSE = "update {failure_action: FAILURE_ACTION_PAUSE order: UPDATE_ORDER_STOP_FIRST}"
 MONITOR = "update {monitor_ms: 20000}"
+ONE_REPLICA = "mode {replicated {replicas: 1}} update {monitor_ms: 5000}"
+OVERDUE_PERIODS = defaults.ANALYSIS_OVERDUE_MS // 1000 // PERIOD_S
 
 
 class Site:
-    """Reports requests to each serving task. The program "bad" fails them."""
+    """Reports requests to each serving task. The program "bad" fails them, and "hangs" never answers."""
 
     def __init__(self, cluster: Cluster, fields: str) -> None:
         self.cluster, self._fields = cluster, fields
         self.requests, self.failing = 10, {"bad"}
+        #: Whether clients give up on a request after one period, and how many long polls each task has open.
+        self.gives_up, self.long_polls = True, 0
+        self._periods = Counter[str]()
         self.reporting = [agent.node_id for agent in cluster.agents]
 
     @property
@@ -59,14 +67,30 @@ class Site:
         while True:
             await asyncio.sleep(PERIOD_S)
             report = TrafficReport(period_ms=PERIOD_S * 1000)
-            for task in self._tasks():
-                counts = RouteCounts(service_id=task.service_id, host=HOST, spec_version=task.spec_version)
-                counts.requests = self.requests
-                counts.errors = self.requests if task.spec.container.env[0][2:] in self.failing else 0
-                counts.successes = counts.requests - counts.errors
-                report.counts.append(counts)
+            report.counts.extend(map(self._counts, self._tasks()))
             for node_id in self.reporting:
                 self.cluster.manager.registry.traffic.record(node_id, report)
+
+    def _counts(self, task: objects.Task) -> RouteCounts:
+        program = task.spec.container.env[0][2:]
+        counts = RouteCounts(service_id=task.service_id, host=HOST, spec_version=task.spec_version)
+        counts.requests = self.requests
+        self._periods[task.id] += 1
+        age = self._periods[task.id]
+        counts.waiting = self.long_polls
+        counts.overdue = self.long_polls if age > OVERDUE_PERIODS else 0
+        if program in self.failing:
+            counts.errors = self.requests
+        elif program != "hangs":
+            counts.successes = self.requests
+            counts.client_errors = self.requests if program == "404" else 0
+        elif self.gives_up:
+            counts.waiting += self.requests
+            counts.abandoned = self.requests if age > 1 else 0
+        else:
+            counts.waiting += self.requests * age
+            counts.overdue += self.requests * max(0, age - OVERDUE_PERIODS)
+        return counts
 
 
 def simulate(scenario: Callable[[Site], Awaitable[None]], fields: str, requests: int = 10) -> None:
@@ -180,6 +204,88 @@ def test_what_fails_no_release(case: str) -> None:
         assert site.serving == {"new": 3}
 
     simulate(scenario, ROUTE + ROLL_BACK + MONITOR)
+
+
+@pytest.mark.parametrize("case", ["clients give up", "clients wait", "long polls", "new leader"])
+def test_a_release_that_hangs_is_rolled_back(case: str) -> None:
+    """With one replica, the stable revision's task is gone by then, so its earlier requests are the baseline."""
+
+    async def scenario(site: Site) -> None:
+        site.gives_up = case != "clients wait"
+        site.long_polls = 20 if case == "long polls" else 0
+        await asyncio.sleep(10)
+        await site.release("hangs", 7)
+        assert site.serving == {"hangs": 1}
+        if case == "new leader":
+            await site.cluster.stop()
+            await site.cluster.start()
+        await asyncio.sleep(22)
+        assert (site.serving, site.phase) == ({"old": 1}, objects.ROLLOUT_PHASE_ROLLED_BACK)
+        assert "got no answer" in problems(site.cluster)["service/shop_web/update"].cause
+
+    simulate(scenario, ROUTE + ROLL_BACK + ONE_REPLICA + "update {order: UPDATE_ORDER_STOP_FIRST}", requests=2)
+
+
+@pytest.mark.parametrize("case", ["same leader", "new leader"])
+def test_long_polls_neither_fail_nor_delay_a_release(case: str) -> None:
+    """They are the only requests that the new revision gets."""
+
+    async def scenario(site: Site) -> None:
+        site.long_polls = 20
+        await asyncio.sleep(10)
+        site.requests = 0
+        await site.release("new", 7)
+        if case == "new leader":
+            await site.cluster.stop()
+            await site.cluster.start()
+        await asyncio.sleep(5 + PERIOD_S if case == "new leader" else PERIOD_S)
+        assert (site.serving, site.phase) == ({"new": 1}, objects.ROLLOUT_PHASE_SUCCEEDED)
+        assert not site.cluster.web.rollout.evaluation.HasField("doubt")
+
+    simulate(scenario, ROUTE + ROLL_BACK + ONE_REPLICA + START_FIRST)
+
+
+@pytest.mark.parametrize("errors", [2, 3])
+def test_a_quiet_site_fails_or_warns(errors: int) -> None:
+    """Three errors without a good answer fail a release. With two, it is watched for longer, and the deploy warns."""
+
+    async def scenario(site: Site) -> None:
+        cluster = site.cluster
+        site.requests, site.reporting = 0, site.reporting[:1]
+        await site.release("bad", 1)
+        site.requests = errors
+        await asyncio.sleep(PERIOD_S)
+        site.requests = 0
+        await asyncio.sleep(25)
+        if errors == 3:
+            assert (site.serving, site.phase) == ({"old": 1}, objects.ROLLOUT_PHASE_ROLLED_BACK)
+            return
+        assert site.phase == objects.ROLLOUT_PHASE_IN_PROGRESS
+        last = await last_progress(client(cluster).services.wait("shop_web"))
+        assert last.outcome is orch.Outcome.CONVERGED
+        (warning,) = last.warnings
+        assert "shop_web may not work: the new revision failed 2 of 2 requests, and the stable revision 0 of" in warning
+        assert not list(rollout_warnings(cluster.web, [], cluster.web.rollout.update.completed_at_unix_ms + 1))
+
+    simulate(scenario, ROUTE + ROLL_BACK + ONE_REPLICA)
+
+
+@pytest.mark.parametrize("program", ["404", "hangs"])
+def test_a_canary_without_good_answers_is_not_promoted(program: str) -> None:
+    """It has no errors, and nothing fails it, because the stable revision has had no requests."""
+
+    async def scenario(site: Site) -> None:
+        await site.release(program, 5)
+        (canary,) = (task for task in web_tasks(site.cluster) if task.spec_version == site.cluster.web.spec_version)
+        site.requests = 10
+        with mock.patch.object(site, "_tasks", return_value=[canary]):
+            await asyncio.sleep(60)
+        assert awaits_promotion(site.cluster.web)
+        traffic = site.cluster.manager.registry.traffic.routes([site.cluster.web])
+        lines = await canary_table(mock.AsyncMock(**{"routes.traffic.return_value": traffic}), site.cluster.web)
+        assert "has given 20 good answers (0 so far)" in lines[-1]
+
+    simulate(scenario, ROUTE + CANARY, requests=0)
 
 
 def test_without_requests_an_update_awaits_no_report() -> None:

@@ -45,7 +45,7 @@ async def stays_well(cluster: Routed, seconds: int) -> None:
         ({"errors": 100}, Severity.CRITICAL, "status of 500"),
         ({"errors": 15}, Severity.WARNING, "status of 500"),
         ({"errors": 100, "connection_errors": 100}, Severity.CRITICAL, "port 80"),
-        ({"successes": 0, "unanswered": 100}, Severity.CRITICAL, "does not answer"),
+        ({"successes": 0, "hung": 100}, Severity.CRITICAL, "does not answer"),
     ],
 )
 def test_an_outage_is_named_once(figures: dict[str, int], severity: Severity, cause: str, tmp_path: Path) -> None:

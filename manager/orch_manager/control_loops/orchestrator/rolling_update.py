@@ -36,7 +36,7 @@ from orch_manager.control_loops.orchestrator.update_progress import (
     measure,
     waits_until,
 )
-from orch_manager.releases.http_errors import baseline_due_ms
+from orch_manager.releases.error_rate_analysis import baseline_due_ms
 from orch_manager.releases.revision_choice import shares_slots
 from orch_manager.state import task_states
 from orch_model.services import effects, restart
