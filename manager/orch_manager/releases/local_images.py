@@ -18,20 +18,21 @@ from orch_model.services.revisions import can_roll_back
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.specs_pb2 import ServiceSpec
 
-#: An image from a registry is pinned by its name and digest instead.
+#: Matches the ID by which a built or loaded image is pinned. An image from a registry is pinned by name and digest.
 _IMAGE_ID: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 def local_images(reader: StoreReader) -> dict[str, str]:
     """Returns the names of the built or loaded images that services or their next rollback need, by image ID.
 
-    The images of services come first. A name may have been given to another image since.
+    The images of services come before those that only a stack needs. A name is the one that was deployed, and
+    may refer to a newer image by now.
     """
     return _images_of((*queries.services(reader), *reader.all(Stack)))
 
 
 def changes_local_images(event: Event) -> bool:
-    """Returns whether `local_images` may have another result after an event."""
+    """Returns whether a change in the store may have altered the result of `local_images`."""
     return _images_of([event.old]) != _images_of([event.new])
 
 
@@ -45,7 +46,11 @@ def _images_of(items: Iterable[StoreObject | None]) -> dict[str, str]:
 
 
 def needed_specs(item: StoreObject | None) -> Iterator[ServiceSpec]:
-    """Yields what a service runs or can be rolled back to, or what the next rollback of a stack restores."""
+    """Yields the service specs whose images must be kept for a service or a stack.
+
+    For a service, these are its current spec and its rollback target. For a stack, they are the specs of its last
+    successful release and of the release that its next rollback would restore.
+    """
     if isinstance(item, Service) and not item.pending_delete and not is_standalone(item):
         yield item.spec
         if can_roll_back(item):

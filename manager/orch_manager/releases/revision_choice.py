@@ -1,11 +1,14 @@
-"""Decides which revision a slot gets. Scaling, waking, healing and draining only decide which slots need a task.
+"""Decides whether a slot's next task runs the stable revision or the new one. No I/O.
 
-- While a new revision waits for a dependency, the stable revision has all slots.
-- At the canary stage and in a pause, it has those that the new revision has not reached.
-- During a rollout, it keeps those until a task of the new revision has passed. New tasks then get the new revision.
-- With start-first, an old task serves beside the new one until then. If the rollout fails first, the new one stops.
-- It never returns to a slot whose volume a new revision has taken over, which may have converted the files.
-- A rollout that begins with `orch stack start` gives the new revision all slots (see `stops`).
+Scaling, waking from zero, restarts and drains only decide which slots need a task. They all ask this module for the
+revision, so none of them spreads a new revision further than its rollout has come.
+
+- While the new revision waits for a dependency, every slot gets the stable revision.
+- While the rollout is paused or at the canary stage, the slots that it has not reached get the stable revision.
+- In a running rollout, those slots get the stable revision only until the first batch has passed (see `first_batch`).
+- A slot is *lost* to the stable revision once the new revision has mounted its volume, because the new revision may
+  have converted the files. Only a rollback returns such a slot.
+- If the rollout began with `orch stack start`, every slot gets the new revision (see `stops`).
 """
 
 from __future__ import annotations
@@ -42,11 +45,11 @@ from orch_proto.types_pb2 import (
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """How far a new revision has come."""
+    """Describes which slots the rollout of a new revision has reached."""
 
     #: The service's tasks, including finished ones.
     tasks: Mapping[Slot, Sequence[Task]]
-    #: While the rollout `is_paused_or_at_canaries`, the slots that the new revision has. Otherwise None.
+    #: The slots that run the new revision while its rollout is paused or at the canary stage. Otherwise None.
     new_revision_slots: set[Slot] | None
     #: Whether the stable revision can get tasks, and no replica of the new revision has passed (see `first_batch`).
     is_in_first_batch: bool
@@ -68,12 +71,12 @@ def revision_for(slot: Slot, service: Service, reach: Reach) -> AnyRevision | No
 
 
 def serving_service(service: Service) -> Service:
-    """Returns a service without its new revision while that waits, and otherwise as it is."""
+    """Returns the service as it currently serves, which leaves out a new revision that is still waiting."""
     return without_new_revision(service) if _previous_serves(service) else service
 
 
 def is_paused_or_at_canaries(service: Service) -> bool:
-    """Returns whether a rollout has begun but must not spread, and the stable revision has the other slots."""
+    """Returns whether a rollout is paused or at the canary stage, with the stable revision in the remaining slots."""
     must_not_spread = has_canary(service) or update_state(service) == UPDATE_STATE_PAUSED
     return must_not_spread and shares_slots(service)
 
@@ -84,9 +87,10 @@ def shares_slots(service: Service) -> bool:
 
 
 def new_revision_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], replicas: int) -> set[Slot]:
-    """Returns the slots of a new revision whose rollout `is_paused_or_at_canaries`.
+    """Returns the slots that run the new revision while its rollout is paused or at the canary stage.
 
-    `tasks` has every slot that may be chosen.
+    A paused rollout keeps the slots that it has reached. At the canary stage, further slots are chosen from the keys of
+    `tasks` until there are enough canaries.
     """
     lost = [slot for slot in sorted(tasks) if is_lost(slot, service)]
     reached, others = [], []
@@ -104,7 +108,11 @@ def new_revision_slots(service: Service, tasks: Mapping[Slot, Sequence[Task]], r
 
 
 def _canary_order(service: Service, tasks: Sequence[Task]) -> tuple[bool, bool, bool]:
-    """Puts the canaries of an abandoned revision first, and then the slots that have the least to lose."""
+    """Returns the sort key with which slots are chosen for canaries.
+
+    The canaries of an abandoned revision come first. Then come the slots that are not serving, because replacing their
+    tasks costs no capacity.
+    """
     live = [task for task in tasks if task_states.should_run(task)]
     runs_stable = all(task.spec_version == service.previous.spec_version for task in live)
     lacks_node = all(map(is_unplaced, live))  # a canary would never start there
@@ -113,19 +121,19 @@ def _canary_order(service: Service, tasks: Sequence[Task]) -> tuple[bool, bool, 
 
 
 def is_lost(slot: Slot, service: Service) -> bool:
-    """Returns whether a new revision has taken over the data of a slot."""
+    """Returns whether a new revision has taken over a slot's volumes, so that the stable revision must not return."""
     lost = service.previous.lost_slots
     index = bisect_left(lost, str(slot))
     return index < len(lost) and lost[index] == str(slot)
 
 
 def note_lost(slot: Slot, edited: Service) -> None:
-    """Makes a slot of an editable service one that `is_lost`. The list is sorted, since every slot is looked up."""
+    """Records in `edited` that the new revision has taken over a slot's volumes. The list is sorted for lookups."""
     insort(edited.previous.lost_slots, str(slot))
 
 
 def takes_volumes(slot: Slot, service: Service) -> bool:
-    """Returns whether a new task of the latest revision makes a slot one that `is_lost`."""
+    """Returns whether a new task of the latest revision would take a slot's volumes from the stable revision."""
     is_new_task_spec = has_fallback(service) and service.spec_version != service.previous.spec_version
     if not is_new_task_spec or is_job(service):
         return False
@@ -137,7 +145,10 @@ def takes_volumes(slot: Slot, service: Service) -> bool:
 
 
 def is_recent(task: Task, service: Service) -> bool:
-    """Returns False for the history of earlier rollouts, which may have had the same revision."""
+    """Returns whether a task is still active, or has ended since the current update began.
+
+    Older tasks belong to earlier rollouts, which may have had the same revision.
+    """
     is_over = task_states.is_stopped(task) and not task_states.should_run(task)
     return not is_over or task.status.timestamp_unix_ms >= service.rollout.update.started_at_unix_ms
 
@@ -168,7 +179,7 @@ def _has_run_once(task: Task) -> bool:
 
 
 def _has_reached(service: Service, tasks: Sequence[Task]) -> bool:
-    """Returns whether the new revision has a live task in a slot, or had the last one."""
+    """Returns whether the new revision has a live task in a slot, or the slot's last task was of that revision."""
     if live := [task for task in tasks if task_states.should_run(task)]:
         return any(belongs_to(task, service) for task in live)
     last = task_states.newest(tasks)
@@ -186,7 +197,7 @@ def _has_outlived(old: Task, new: Task) -> bool:
 
 
 def _is_still_stable(slot: Slot, service: Service, reach: Reach) -> bool:
-    """Returns whether a slot is one of the stable revision's, and the rollout has yet to begin with it."""
+    """Returns whether a slot belongs to the stable revision, because the rollout has not reached the slot yet."""
     tasks = [task for task in reach.tasks.get(slot, ()) if task.desired_state < task_states.REMOVE]
     if is_lost(slot, service) or service.previous.stays_stopped:
         return False
