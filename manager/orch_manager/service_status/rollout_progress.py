@@ -174,7 +174,8 @@ def crash_loop_reason(task: Task | None) -> tuple[str, str]:
     name = short_name(task)
     status = task.status
     if status.state == types.TASK_STATE_COMPLETE:
-        return f"{name} keeps exiting with code 0 (to run it once, set restart_policy.condition to on-failure)", task.id
+        advice = "if it should run only once, set restart_policy.condition to on-failure"
+        return f"{name} keeps exiting with code 0 soon after its start ({advice})", task.id
     times = f" {task.restart_count + 1} times in a row" if task.restart_count else ""
     return f"{name} failed{times}: {status.error or status.message} (it will be restarted)", task.id
 

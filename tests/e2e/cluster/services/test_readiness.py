@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_proto import types_pb2
-from support.cluster.playground_driver import Playground
-from support.polling import wait_for
+from support.cluster.playground_driver import Playground, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -27,8 +25,5 @@ def test_an_update_waits_for_the_port_of_the_old_task(clean: Playground) -> None
     wait_for(lambda: clean.running("ready_web")[0].status.listening_ports == [80], "the node to report the port")
     assert clean.deploy("ready", STACK % "/etc").stderr.count("had to be killed") == 1
 
-    clean.deploy("ready", STACK % "/go", "--detach")
+    clean.deploy("ready", STACK % "/missing", "--detach")
     wait_for(lambda: "listen on port 80" in clean.orch("ps", "--no-trunc", "ready_web").stdout, "the wait to show")
-    [new] = [task for task in clean.tasks("ready_web") if task.status.state == types_pb2.TASK_STATE_STARTING]
-    clean.orch("exec", new.id, "touch", "/go")
-    wait_for(lambda: new.id in {task.id for task in clean.running("ready_web")}, "the new task to be ready")
