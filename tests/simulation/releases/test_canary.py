@@ -300,11 +300,10 @@ def test_each_revision_keeps_its_port() -> None:
         return described.routes[0].port, earlier
 
     async def scenario() -> None:
-        route = f"{ROUTE} listen_timeout_ms: 0"  # A simulated task listens only on the port that it started with.
-        async with deployed(release(1, 3, route.replace("80", "79")), release(1, 3, route)) as cluster:
+        async with deployed(release(1, 3, ROUTE.replace("80", "79")), release(1, 3, ROUTE)) as cluster:
             assert ports(cluster) == (80, {})
             for port in (81, 82):
-                await cluster.deploy(release(2, 3, route.replace("80", str(port))))
+                await cluster.deploy(release(2, 3, ROUTE.replace("80", str(port))))
                 assert (serving(cluster), ports(cluster)) == ({1: 2, 2: 1}, (port, {"shop.test": 80}))
             await cluster.roll_back()
             assert (serving(cluster), ports(cluster)) == ({1: 3}, (80, {}))

@@ -62,8 +62,8 @@ class Behaviour:
     exposed_ports: tuple[str, ...] = ()
     #: The paths in the VOLUME instructions of images, by name. Each such image has an ID of its own.
     image_volumes: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    #: The ports on which running tasks listen, by the name of their service. Other services listen on their routed and
-    #: published ports.
+    #: The ports on which running tasks listen, by the name of their service. Other services listen wherever they are
+    #: expected to.
     listening_ports: dict[str, tuple[int, ...]] = field(default_factory=dict)
 
 
@@ -387,8 +387,8 @@ class SimulatedAgent:
             if pod.up(1, pod.release_target):
                 return
             local.started_ms = local.started_ms or int(asyncio.get_running_loop().time() * 1000)
-            declared = target_ports(local.task.endpoint.spec).values()
-            local.scan_ports(self.behaviour.listening_ports.get(local.task.service_name, declared))
+            expected = [*target_ports(local.task.endpoint.spec).values(), *local.task.port_wait.ports]
+            local.scan_ports(self.behaviour.listening_ports.get(local.task.service_name, expected))
             if local.waits_for_ports():
                 await asyncio.sleep(1)
                 return
