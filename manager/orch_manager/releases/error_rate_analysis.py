@@ -65,6 +65,9 @@ class Comparison:
                 return self._figures(new)
         # A quiet site has too few requests for those statistics. There it is enough that the new revision has never
         # worked, and that the stable revision would hardly have failed so many requests in a row.
+        if whole.unanswered >= defaults.ANALYSIS_QUIET_FAILURES - 1:
+            # Once requests have gone unanswered, there is no need to wait for the next client to give up as well.
+            whole, _ = self._tallies(self.new.waiting)
         has_never_worked = not whole.good and whole.failed >= defaults.ANALYSIS_QUIET_FAILURES and _mostly_fails(whole)
         if has_never_worked and self.stable.failed_share**whole.failed < _CHANCE:
             return self._figures(whole)

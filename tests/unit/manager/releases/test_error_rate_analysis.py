@@ -79,6 +79,8 @@ CASES: dict[str, tuple[list[Period], str]] = {
     "only scanners come": ([("100 404", "100 good")], "passed"),
     # Unanswered requests
     "clients give up": ([*BEFORE, ("3 abandoned", "")], "failed"),
+    "a client waits after giving up once": ([*BEFORE, ("1 abandoned 5 waiting", "")], "undecided"),
+    "a client waits after giving up twice": ([*BEFORE, ("2 abandoned 1 waiting", "")], "failed"),
     "one page hangs": ([*BEFORE, ("50 good 50 abandoned", "")], "failed"),
     "clients have begun to wait": ([*BEFORE, ("9 waiting", "")], "undecided"),
     "a load test gets stuck": ([("", "5000 good 10 overdue")] * 9 + [("2 good 10 overdue", "")], "failed"),
