@@ -1,13 +1,14 @@
 """Classifies the slots of a service: is a replica healthy, still starting, crashing, or gone for good? It does no I/O.
 
-Rolling updates, the evaluation of a rollout, the status of a waiting command and `orch status` all use this
-classification, so they agree on what has happened in a slot. They differ only in how patient they are, which each says
-in its `SlotCriteria`. See docs/decisions/0115-service-status.md.
+Rolling updates, the evaluation of a rollout, the status of a waiting command, the metrics and `orch status` all use
+this classification, so they agree on what has happened in a slot. They differ only in how patient they are, which each
+says in its `SlotCriteria`. See docs/decisions/0115-service-status.md.
 """
 
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -21,6 +22,7 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
     TASK_STATE_FAILED,
     TASK_STATE_PENDING,
     TASK_STATE_REJECTED,
+    TASK_STATE_REMOVE,
     TASK_STATE_RUNNING,
 )
 
@@ -110,6 +112,13 @@ def classify_task(task: Task, slot_tasks: Sequence[Task], criteria: SlotCriteria
         return SlotHealth(SlotClass.PENDING if state <= TASK_STATE_PENDING else SlotClass.STARTING, task)
     is_loop = task.restart_count > 0 and criteria.is_crash_loop(task)
     return SlotHealth(SlotClass.CRASH_LOOPING if is_loop else SlotClass.RESTARTING, task, ended)
+
+
+def count_slot_classes(tasks: Iterable[Task], service: Service, criteria: SlotCriteria) -> Counter[str]:
+    """Returns how many slots of a service are in each class, by the class's name, such as "crash-looping"."""
+    kept = (task for task in tasks if task.desired_state != TASK_STATE_REMOVE)
+    slots = (classify_slot(each, service, criteria) for each in tasks_by_slot(kept).values())
+    return Counter(slot.kind.value for slot in slots if slot is not None)
 
 
 def tasks_by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:

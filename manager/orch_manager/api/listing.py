@@ -9,12 +9,12 @@ from collections import deque
 from typing import Final
 
 from orch_manager.authorization.ownership import visible_matches
-from orch_manager.state.census import Census
+from orch_manager.state.census import NO_TASKS, Census
 from orch_manager.state.queries import Predicate, candidates, kind_of, redacted
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_proto import defaults
-from orch_proto.control_pb2 import ListRequest, ListResponse, TaskCounts
+from orch_proto.control_pb2 import ListRequest, ListResponse
 from orch_proto.objects_pb2 import Object
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import by_size
@@ -61,7 +61,7 @@ class Lister:
         if request.task_counts:
             census = self._census.by_service()
             for item in filter(matches, candidates(store, kind, request.filters)):
-                response.task_counts[item.id].CopyFrom(census[item.id].counts if item.id in census else TaskCounts())
+                response.task_counts[item.id].CopyFrom(census.get(item.id, NO_TASKS).counts)
             return response
         name, after = _parse_token(request.page_token)
         order = self._open_orders().get(name)

@@ -19,7 +19,7 @@ from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
 from orch_manager.state.btrfs_volumes import btrfs_copies, protection_of
-from orch_manager.state.census import Census
+from orch_manager.state.census import NO_TASKS, Census
 from orch_manager.state.queries import name_of
 from orch_manager.state.reconcile_errors import objects_with_reconcile_error
 from orch_manager.state.volume_copies import node_name
@@ -32,13 +32,11 @@ from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.resource_pressure import RESOURCES
 from orch_model.services.job_completions import SlotState
 from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
-from orch_model.services.rollouts import update_state
 from orch_model.status.backup_problems import is_overdue
 from orch_model.status.standby_problems import is_standby_overdue
 from orch_proto.backups_pb2 import BackupRecord
-from orch_proto.control_pb2 import TaskCounts
-from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, Service, Stack, Task
-from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
+from orch_proto.objects_pb2 import CertificateSource, HostCertificate, Node, RolloutPhase, Service, Stack, Task
+from orch_proto.types_pb2 import FailureReason, TaskState
 
 _FAST: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
@@ -389,9 +387,10 @@ class ObjectCollector:
         up_to_date = GaugeMetricFamily(
             "orch_service_replicas_up_to_date", "Running replicas with the current spec.", labels=labels
         )
-        updating = GaugeMetricFamily(
-            "orch_service_update_state", "1 for the current update state.", labels=[*labels, "state"]
+        phase = GaugeMetricFamily(
+            "orch_service_rollout_phase", "1 for the phase of the latest rollout.", labels=[*labels, "phase"]
         )
+        classes = GaugeMetricFamily("orch_service_slots", "Replica slots by condition.", labels=[*labels, "state"])
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
         stopped = GaugeMetricFamily("orch_service_stopped", "1 while it is stopped by orch stack stop.", labels=labels)
@@ -404,26 +403,28 @@ class ObjectCollector:
                 continue  # its missing replicas must not raise an alert
             named = _labels_of(self._store, service)
             stopped.add_metric(named, is_stopped(service))
+            if service.rollout.phase:
+                phase.add_metric([*named, enum_word(RolloutPhase, service.rollout.phase)], 1)
             for route in service.failing_routes:
                 failing.add_metric([*named, route.host, route.path or "/"], route.error_percent / 100)
-            tasks = census[service.id].counts if service.id in census else TaskCounts()
+            counted = census.get(service.id, NO_TASKS)
+            tasks = counted.counts
             if is_job(service):
                 # A finished job has no running tasks; that must not look like missing replicas.
                 required.add_metric(named, desired_tasks(service) or 0)
                 for slot_state in SlotState:
                     slots.add_metric([*named, slot_state.value], tasks.job_slots.get(slot_state.value, 0))
                 continue
-            at_rest = census[service.id].at_rest if service.id in census else 0
-            desired.add_metric(named, max((desired_tasks(service) or 0) - at_rest, 0))
+            desired.add_metric(named, max((desired_tasks(service) or 0) - counted.at_rest, 0))
             running.add_metric(named, tasks.running)
             up_to_date.add_metric(named, tasks.up_to_date)
-            if update_state(service):
-                state = enum_word(UpdateState, update_state(service))
-                updating.add_metric([*named, state], 1)
+            for name, count in counted.by_slot_class.items():
+                classes.add_metric([*named, name], count)
         yield desired
         yield running
         yield up_to_date
-        yield updating
+        yield phase
+        yield classes
         yield stopped
         yield failing
         yield required

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -32,7 +31,7 @@ from orch_model.services.rollout_status import (
     start_evaluation,
 )
 from orch_model.services.rollouts import UNDECIDED, RolloutEvent, transition, was_rolled_back
-from orch_model.services.slot_health import classify_slot, has_ended_as_intended, last_exit, tasks_by_slot
+from orch_model.services.slot_health import count_slot_classes, has_ended_as_intended, last_exit
 from orch_model.services.task_counts import is_stopping
 from orch_model.services.vacancies import is_current
 from orch_proto import objects_pb2 as objects
@@ -76,18 +75,11 @@ def evaluate_services(
         if service.reconcile_error or is_scheduled(service) or is_stopped(service):
             continue
         if not is_job(service):
-            status.slots.update(_count_slots(inputs))
+            status.slots.update(count_slot_classes(inputs.tasks, service, slot_criteria(inputs)))
         if status.state in _COUNTED and not was_rolled_back(service):
             _apply_rollout(status, _rollout_status(inputs, since_ms), inputs)
             status.is_unfinished = _is_unfinished(inputs, since_ms)
     return apply_pods(staying, found)
-
-
-def _count_slots(inputs: RolloutInputs) -> Counter[str]:
-    criteria = slot_criteria(inputs)
-    kept = (task for task in inputs.tasks if task.desired_state != types.TASK_STATE_REMOVE)
-    slots = (classify_slot(tasks, inputs.service, criteria) for tasks in tasks_by_slot(kept).values())
-    return Counter(slot.kind.value for slot in slots if slot is not None)
 
 
 def _rollout_status(inputs: RolloutInputs, since_ms: int) -> RolloutStatus:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_model.services.modes import is_standalone
+from orch_model.services.slot_health import SlotCriteria, count_slot_classes
 from orch_model.services.standalone_runs import should_run
 from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.control_pb2 import TaskCounts
@@ -21,6 +22,8 @@ class ServiceCensus(NamedTuple):
     counts: TaskCounts
     #: The number of tasks in each observed state, by the state's name.
     by_state: Counter[str]
+    #: The number of slots in each `SlotClass`, by the class's name. A task of any revision is healthy while it runs.
+    by_slot_class: Counter[str]
     #: When the oldest task that waits for a node was created, or None if no task waits.
     pending_since_unix_ms: int | None
     #: The number of replicas that are not meant to run: a stopped container, or replicas that have completed and are
@@ -28,6 +31,9 @@ class ServiceCensus(NamedTuple):
     at_rest: int
     #: The IDs of the nodes on which tasks are running, without the nodes that are down.
     node_ids: frozenset[str]
+
+
+NO_TASKS: Final = ServiceCensus(TaskCounts(), Counter(), Counter(), None, 0, frozenset())
 
 
 class Census:
@@ -78,6 +84,7 @@ def _count(service: Service, tasks: Sequence[Task], down: Container[str]) -> Ser
     return ServiceCensus(
         counts,
         Counter(task_states.state_name(task.status.state) for task in tasks),
+        count_slot_classes(tasks, service, SlotCriteria(is_down=down.__contains__)),
         min((task.meta.created_at_unix_ms for task in pending), default=None),
         int(not should_run(tasks)) if is_standalone(service) else counts.completed,
         frozenset(task.node_id for task in running if task.node_id not in down),

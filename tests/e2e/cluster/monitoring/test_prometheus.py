@@ -117,6 +117,8 @@ def test_prometheus_sees_the_cluster_and_its_containers(clean: Playground, prome
     value('orch_tasks{state="running"}', 2)
     value('orch_service_replicas_desired{service="seen_web"}', 2)
     value('orch_service_replicas_running{service="seen_web"}', 2)
+    value('orch_service_slots{service="seen_web",state="healthy"}', 2)
+    value('orch_service_rollout_phase{service="seen_job",phase="succeeded"}', 1)
     value('sum(orch_service_task_failures_total{service="seen_web"})', 1)
     value('orch_job_slots{service="seen_job",state="completed"}', 1)
     value('orch_job_completions_desired{service="seen_job"}', 1)
