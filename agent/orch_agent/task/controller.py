@@ -414,7 +414,7 @@ class TaskController:
                 job.cancel()
 
     def _start_probing(self, health: HealthPlan | None) -> asyncio.Task[TaskFailure]:
-        """Starts what decides when the task is RUNNING: its health check, or else the wait for its ports.
+        """Starts the task's readiness check: its health check, or else the wait for its ports.
 
         A task that has neither is RUNNING at once. The returned job ends only if the task fails.
         """
@@ -505,8 +505,8 @@ class TaskController:
     def _mark_up(self, on_pod_up: Callable[[], None]) -> None:
         """Notes that the container is up, which lets its sidecars start, and calls `on_pod_up` once they run too.
 
-        A task that was RUNNING earlier would get traffic before all members of its pod work. If the task has no
-        sidecars, `on_pod_up` is called at once.
+        Waiting for the sidecars keeps traffic away from a pod until all its members work. If the task has no sidecars,
+        `on_pod_up` is called at once.
         """
         awaited = self._pod.up(self.status.container.pid, on_pod_up)
         if awaited and self.status.state < types.TASK_STATE_RUNNING:

@@ -3,7 +3,7 @@
 The rules are Docker's (``HEALTHCHECK`` in the Dockerfile reference): failures during the start period do not count, one
 success ends the start period, and ``retries`` consecutive failures make the container unhealthy.
 
-A service's task gets no traffic until its first probe passes, so it is probed much more often than that while it
+A service's task gets no traffic until its first probe passes, so it is probed much more frequently while it
 starts. Most of those failures do not count, which leaves a slow starter all the time that its settings give it.
 """
 
@@ -153,7 +153,7 @@ def _failures_count_from_s(plan: HealthPlan, view: HealthView) -> float:
 
 
 def next_look_in_s(age_s: float) -> float:
-    """Returns the seconds until the node looks again whether a task with this uptime has come up.
+    """Returns the seconds until the next readiness check of a task with this uptime.
 
     The delay is a fifth of the uptime, so it adds at most that share to any start, and a slow start costs few probes.
     """

@@ -92,13 +92,13 @@ class PortMonitor:
         try:
             found = await self._context.preparer.networks.listening_ports(self._tracker.status.container.pid)
         except OSError:
-            return  # The container has just exited, or the node is short of resources. What is known still stands.
+            return  # The container has just exited, or the node is short of resources. Keep the known ports.
         task = self._task()
         expected = found & {*target_ports(task.endpoint.spec).values(), *task.port_wait.ports}
         others = sorted(port for port in found - expected if port not in _EPHEMERAL)
         ports = sorted([*expected, *others[: defaults.OTHER_LISTENING_PORTS]][: defaults.SERVICE_PORTS])
         status = self._tracker.status
-        # A server closes its ports when it is told to stop. The leader needs to know those that it has served.
+        # A server closes its ports when it is told to stop. The leader needs the ports that it had open before.
         is_stopping = task.desired_state > types.TASK_STATE_RUNNING
         if ports == list(status.listening_ports) or is_stopping:
             return

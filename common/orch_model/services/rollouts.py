@@ -28,7 +28,7 @@ class RolloutEvent(enum.Enum):
 
     #: The service has changed, or it is no longer known whether the service works.
     RESTARTED = enum.auto()
-    #: A task needs more time or a node. Autoscaling and drains cause this too, so it casts no doubt on an earlier
+    #: A task needs more time or a node. Autoscaling and drains cause this too, so it does not change an earlier
     #: result.
     TASK_STARTING = enum.auto()
     #: A task has crashed, but its replacement may still work.

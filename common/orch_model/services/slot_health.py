@@ -1,8 +1,8 @@
 """Classifies the slots of a service: is a replica healthy, still starting, crashing, or gone for good? It does no I/O.
 
 Rolling updates, the evaluation of a rollout, the status of a waiting command, the metrics and `orch status` all use
-this classification, so they agree on what has happened in a slot. They differ only in how patient they are, which each
-says in its `SlotCriteria`. See docs/decisions/0115-service-status.md.
+this classification, so they agree on what has happened in a slot. They differ only in their thresholds, which each
+passes as `SlotCriteria`. See docs/decisions/0115-service-status.md.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class SlotClass(enum.Enum):
     UNREACHABLE = "unreachable"
 
 
-#: The classes in which a slot does what it should.
+#: The classes in which a slot works as intended.
 WORKING_CLASSES: Final = (SlotClass.HEALTHY, SlotClass.COMPLETED)
 #: The classes in which a slot is recovering from a crash, or trying to.
 CRASHED_CLASSES: Final = (SlotClass.RESTARTING, SlotClass.CRASH_LOOPING)

@@ -89,10 +89,10 @@ def as_written(spec: ServiceSpec) -> ServiceSpec:
 
 
 def exclusive_resource(spec: ServiceSpec) -> str:
-    """Returns what a task takes that leaves no room for its replacement, or "" if there is nothing.
+    """Names a resource that a task cannot share with its replacement, or returns "" if there is none.
 
-    The scheduler would not see a conflict over the host's network, a device or a static address. It would solve one
-    over a host port by moving the task to another node, where the port's clients do not look for it.
+    The scheduler does not detect a conflict over the host's network, a device or a static address. It would resolve a
+    conflict over a host port by moving the task to another node, where the port's clients would not find it.
     """
     if spec.task.container.namespaces.network == "host":
         return "the host's network"

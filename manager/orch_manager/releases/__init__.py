@@ -1,6 +1,6 @@
 """The rules for changing a service or a stack: revisions, rollouts, rollbacks and the results of releases.
 
-docs/decisions/0097-revisions.md explains the model. The modules, in the order in which a deploy meets them:
+docs/decisions/0097-revisions.md explains the model. The modules, in the order in which a deploy uses them:
 
 - `changes` applies a new spec to a service, and `revisions` tracks which of its two revisions is the stable one.
 - `dependencies` makes a new revision wait for the services in `depends_on`, and `migrations` makes it wait for a
@@ -15,4 +15,5 @@ docs/decisions/0097-revisions.md explains the model. The modules, in the order i
 - `stack_releases` chooses the release that a stack rolls back to, `atomic` rolls back automatically, and
   `completed_work` keeps a rollback from running jobs again.
 - `pods` and `pod_revisions` make the services of a pod share one rollout.
+- `kept_access_rules` and `local_images` say which access rules and images a rollback keeps or needs.
 """

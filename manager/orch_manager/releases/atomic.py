@@ -34,7 +34,7 @@ def is_overdue(release: StackRelease, now_ms: int) -> bool:
 
 
 def only_awaits_promotion(services: Iterable[Service]) -> bool:
-    """Returns whether a release waits only for a user to promote its canaries. The deadline does not apply to that."""
+    """Returns whether a release waits only for a user to promote its canaries. The deadline does not apply then."""
     phases = {release_phase(service) for service in services if is_in_release(service) and not is_waiting(service)}
     return objects.ROLLOUT_PHASE_CANARY in phases and objects.ROLLOUT_PHASE_IN_PROGRESS not in phases
 

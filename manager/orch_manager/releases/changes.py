@@ -49,7 +49,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
     if is_rollback and edited.revision != service.revision:
         mark_previous_rolled_back(edited)
     note_last_route(edited, service, now_ms)
-    edited.idle_since_unix_ms = 0  # only tasks can show that the change works
+    edited.idle_since_unix_ms = 0  # Wake an idle service, because only running tasks can test the change.
     if spec.mode != service.spec.mode:
         edited.scaled = effects.is_same_task_spec(service.spec, spec)
     if is_job(service):
@@ -123,7 +123,7 @@ def _set_spec_version(edited: Service, service: Service) -> None:
     edited.highest_spec_version = max(service.spec_version, previous.spec_version, service.highest_spec_version)
     if not effects.needs_new_tasks(service.spec, edited.spec):
         return
-    # After a skipped run, the abandoned task is still the last of its slot, and would pass for the new attempt.
+    # After a skipped run, the abandoned task is still the last of its slot, and would be mistaken for the new attempt.
     may_reuse_number = service.HasField("previous") and not service.rollout.is_skipped
     if may_reuse_number and not effects.needs_new_tasks(previous.spec, edited.spec):
         edited.spec_version = previous.spec_version  # slots that still run that revision keep their tasks
@@ -141,7 +141,7 @@ def _with_rollout(edited: Service, service: Service, now_ms: int, *, is_rollback
         start_evaluation(edited, now_ms)
         start_update(edited, "update in progress", now_ms, _first_stage(edited, service, is_rollback=is_rollback))
     elif is_paused_by_failure(service):
-        # Scaling and labels leave it paused. The same spec again, or other update settings, mean "try again".
+        # Scaling and label changes leave the update paused. Repeating the spec or changing update settings retries it.
         if new == old or not _RETRY_SETTINGS.isdisjoint(effects.changes(old, new)):
             edited, _ = with_update_resumed(edited, now_ms)
     elif _outdates_update_status(service, new):
@@ -159,7 +159,7 @@ def _outdates_update_status(service: Service, new: ServiceSpec) -> bool:
     if update_state(service) == UpdateState.UPDATE_STATE_COMPLETED and effects.changes(old, new).keys() == {
         "endpoint.routes"
     }:
-        # After new passwords or a new certificate, the update is still the likely cause of failing requests.
+        # If only passwords or certificates change, keep the record: the update may still explain failing requests.
         return _route_targets(old) != _route_targets(new)
     return True
 

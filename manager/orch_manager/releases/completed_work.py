@@ -4,7 +4,7 @@ An earlier migration would refuse or damage the newer schema that the abandoned 
 
 A job is recognised by its mode. A one-shot service looks like a server until its tasks exit with code 0, so
 `Service.has_completed` records when that has happened. A server can exit with code 0 too, so the flag is cleared if the
-same program later keeps running.
+same command later keeps running.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def counts_as_server_ms(service: Service, tasks: Sequence[Task]) -> int | None:
 
 
 def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
-    """Returns whether a spec is a job without a schedule, or a program that has completed in the service `current`."""
+    """Returns whether a spec is a job without a schedule, or a one-shot task that `current` has already completed."""
     if spec.mode.WhichOneof("mode") in JOB_MODES:
         return not spec.HasField("schedule")
     if current is None:
@@ -92,7 +92,7 @@ def skip_run(service: Service, now_ms: int) -> None:
 
 
 def _is_same_work(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Returns whether two specs run the same program: the same image, command, environment and restart condition.
+    """Returns whether two specs have the same image, command, environment and restart condition.
 
     Networks and secrets are not compared, because a stack's history refers to them by name and a service by ID.
     """

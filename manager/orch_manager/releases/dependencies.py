@@ -136,7 +136,7 @@ def _suffices_for_a_run(dependency: Dependency, other: Service, slots: Readiness
         return True
     if not has_fallback(other):
         return False
-    # The task that has completed may have left the history, but its revision has succeeded.
+    # A completed task may have been dropped from the task history, so it is enough that its revision has succeeded.
     return not is_server or desired_tasks(other) == 0 or bool(slots.stable[dependency.condition])
 
 
@@ -197,7 +197,7 @@ def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
 
 
 def _is_current(task: Task, service: Service) -> bool:
-    """Returns whether a task has the current revision, or was left in place by a paused or completed update."""
+    """Returns whether a task has the latest revision, or was left in place by a paused or completed update."""
     if task.spec_version == service.spec_version:
         return True
     # A paused update leaves old tasks, and a global update skips nodes that accept no new tasks.

@@ -1,4 +1,4 @@
-"""Judges a new revision by how it answers requests, compared with the stable revision.
+"""Error-rate analysis: compares how a new revision and the stable revision answer requests.
 
 `Comparison` is the rule, and does no I/O. `ErrorRateAnalyzer` applies the rule on the leader: it fails a rollout, keeps
 an undecided rollout from completing, and promotes a canary that has done well. The counts stay in the leader's memory,
@@ -43,7 +43,7 @@ _DEVIATIONS: Final = 2.5
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The requests to a new revision and to the stable revision, and what follows from them."""
+    """Compares the requests to a new revision with the requests to the stable revision."""
 
     new: AnswerHistory
     #: The new revision's total when this update began or was resumed. Those earlier requests do not count.
@@ -84,15 +84,15 @@ class Comparison:
         return self._figures(new) if self._looks_worse(new) or _mostly_fails(new) else None
 
     def has_done_well(self) -> bool:
-        """Returns whether the new revision is known to work. Errors that both revisions have leave that open."""
+        """Returns whether the new revision is known to work. Errors count even if the stable revision has them too."""
         whole, recent = self._tallies(self.new.waiting)
         has_trouble = any(new.error_share > _MARGIN or self._looks_worse(new) for new in (whole, recent))
         return whole.good >= defaults.PROMOTION_REQUESTS and not has_trouble
 
     def _tallies(self, open_requests: int) -> tuple[Tally, Tally]:
-        """Returns all the new revision's requests and the recent ones, so that good hours cannot hide a new fault.
+        """Returns all the new revision's requests and the recent ones, so that a long good record hides no new fault.
 
-        `open_requests` are counted as unanswered, as far as the stable revision's long polls do not explain them.
+        `open_requests` count as unanswered, minus the number of long polls that the stable revision usually has open.
         """
         whole = self.new.total - self.new_before
         recent = min(whole, self.new.since(self.now_s - _RECENT_S), key=lambda tally: tally.requests)
@@ -153,9 +153,9 @@ class _Count:
     update: tuple[int, int, int]
     new_before: Tally
     stable_before: Tally
-    #: The monotonic time since which only its requests keep the update from completing.
+    #: The monotonic time since which the update has been complete, except for the analysis of its requests.
     ended_s: float = math.inf
-    #: Since when a new service has had the old service's routes, or 0.
+    #: When the old service's routes passed to the new service, in Unix milliseconds, or 0.
     passed_ms: int = 0
 
 
@@ -343,7 +343,7 @@ class ErrorRateAnalyzer:
 
 
 def baseline_due_ms(service: Service, leader_since_ms: int) -> int:
-    """Returns until when a new leader holds a rollout back to get a baseline from the stable tasks, or 0."""
+    """Returns until when a new leader delays a rollout to measure the stable revision's error rate, or 0."""
     evaluation = service.rollout.evaluation
     # The counts of a service that is older than this leader's term were lost with the previous leader.
     is_inherited = evaluation.old_service_id or (

@@ -1,6 +1,6 @@
 """Decides when the first batch of a rollout has passed, after which the rollout may replace the other replicas.
 
-The first batch is a trial of the new revision. Until one new replica has passed, no further batch begins and the stable
+The first batch tests the new revision. Until one new replica has passed, no further batch begins and the stable
 revision keeps its slots, so a revision that crashes early does no harm. A replica passes as soon as its health check
 does. Without a health check, it must stay up for the monitor period. In a pod, the sidecars must pass too.
 
@@ -47,7 +47,7 @@ class Heartbeats:
 
 
 class FirstBatch:
-    """Tells whether a replica of a service's latest revision has passed its trial, or when one will have.
+    """Tells whether a replica of a service's latest revision has passed, or when the first replica will pass.
 
     Args:
         service: the service that is being rolled out.

@@ -1,8 +1,8 @@
 """Writes the latest access rules into the routes that a rollback restores.
 
-A rollback must neither open a protected host nor bring back an old password, so a host is open afterwards only if both
-its latest and its restored route are open. The restored specs themselves are edited, so that admission, plans and the
-stack's history all see the rules that will apply.
+A rollback must neither make a protected host public nor bring back an old password. A host is therefore public after a
+rollback only if neither its latest route nor its restored route has access rules. The restored specs themselves are
+edited, so that admission, plans and the stack's history all see the rules that will apply.
 """
 
 from __future__ import annotations

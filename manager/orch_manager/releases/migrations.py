@@ -2,10 +2,10 @@
 
 A *migration* is a job without a schedule, or a one-shot service that another service awaits with
 ``service_completed_successfully``. A change that would stop one is stored at once, but its rollout waits until the
-running tasks have exited, whether they succeed or fail. They are not retried.
+running tasks have exited, whether they succeed or fail. A task that fails is not retried.
 
 `Wait.migrations` names the awaited services. A service waits for its own earlier run, and for the migrations that are
-no longer in the stack file, because a new service may be one of those under another name.
+no longer in the stack file, because a new service may be such a migration under a new name.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import WAIT_REASON_MIGRATION, Node, Service, Task, Wait
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
-#: How many tasks the message of a wait names. It names the next ones when those have exited.
+#: The most tasks that the message of a wait lists at a time.
 _NAMED_TASKS: Final = 5
 
 
@@ -58,7 +58,7 @@ def _awaited_names(reader: StoreReader, stack_id: str) -> set[str]:
 
 
 def is_running(task: Task) -> bool:
-    """Returns whether a task's program has started, has not exited, and has not been told to stop."""
+    """Returns whether a task's process has started, has not exited, and has not been told to stop."""
     return task_states.should_run(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
 
 
@@ -104,7 +104,7 @@ def wait_for_migrations(
 def with_migrations_checked(reader: StoreReader, service: Service, now_ms: int) -> Service:
     """Returns a copy of a service that waits for migrations, with its wait updated to those that are still running.
 
-    When none is left, the service goes on to wait for its dependencies. A pruned migration is removed instead.
+    When no migration is left, the service waits for its dependencies next. A pruned migration is removed instead.
     """
     awaited = [each for name in service.rollout.wait.migrations for each in reader.find(Service, name=name)]
     if wait := _wait_for(reader, service, awaited):
@@ -122,7 +122,7 @@ def with_migrations_checked(reader: StoreReader, service: Service, now_ms: int) 
 
 
 def _wait_for(reader: StoreReader, service: Service, migrations: Sequence[Service]) -> Wait | None:
-    """Returns the wait of a service for those of `migrations` that still have to finish, or None if none has to."""
+    """Returns a service's `Wait` for the `migrations` that are still running, or None if all have finished."""
     tasks = {name_of(each): _unfinished_tasks(reader, each, service) for each in migrations}
     names = [name for name in tasks if tasks[name]]
     if not names:

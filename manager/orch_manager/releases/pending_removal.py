@@ -41,7 +41,7 @@ def is_worth_keeping(reader: StoreReader, service: Service) -> bool:
 
 
 def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: Iterable[Service]) -> dict[str, str]:
-    """Returns the pruned services that cannot run beside the services in `written`: the reason for each, by its ID."""
+    """Returns why pruned services cannot run beside the services in `written`, by the pruned service's ID."""
     #: For each exclusive resource, the name of the service that takes it over.
     new_services: dict[str, str] = {}
     pod_revisions: dict[str, int] = {}
@@ -50,7 +50,7 @@ def stop_first_reasons(reader: StoreReader, pruned: Sequence[Service], written: 
     for service in written:
         pod_revisions[name_of(service)] = pod_revision(service)
         deserted.update(_deserted_targets(service, reader.get(Service, service.id) or Service()))
-        # What two services have shared before, they can keep sharing.
+        # Two services that already share a resource can keep sharing it.
         before = _present_uses(reader.get(Service, service.id))
         new_services |= dict.fromkeys(_exclusive_uses(service.spec) - before, name_of(service))
         if service.spec.endpoint.routes:
@@ -103,7 +103,7 @@ def _clashes(in_use: Iterable[str], wanted: Container[str], ordered: Sequence[st
     `ordered` has the wanted resources in sorted order, each with a trailing slash.
     """
     for use in in_use:
-        # In sorted order, whatever is in a directory comes right after it. One example is enough.
+        # In sorted order, a directory's contents come right after it. Reporting the first of them is enough.
         index = bisect_left(ordered, f"{use}/")
         if index < len(ordered) and ordered[index].startswith(f"{use}/"):
             yield ordered[index].removesuffix("/")

@@ -150,7 +150,7 @@ def _must_move(reader: StoreReader, spec: ServiceSpec, service: Service) -> bool
 def _is_in_revision(spec: ServiceSpec, service: Service, number: int, *, may_adjust: bool) -> bool:
     """Returns whether a new spec describes the same tasks as its service has in the pod revision `number`.
 
-    With `may_adjust`, limits and placement may differ, because running tasks can take those over.
+    With `may_adjust`, limits and placement may differ, because those changes are applied to running tasks.
     """
     old = service.spec if pod_revision(service) == number else service.previous.spec
     new = copy_spec(spec)

@@ -51,7 +51,7 @@ def revision_beside(target: Task, sidecar: Service) -> AnyRevision | None:
         task = revision.spec.task
         if sidecar_target(task) == target.service_name and task.pod_revision == target.spec.pod_revision:
             return revision
-    # The pods of a replaced revision serve until their successors do. A sidecar that came later was never in them.
+    # Pods of a replaced revision keep serving until they are replaced. A sidecar that was added later never joins them.
     was_in_pod = sidecar_target(sidecar.previous.spec.task) == target.service_name
     if was_in_pod and has_fallback(sidecar) and not sidecar.is_pending_removal:
         return sidecar.previous
@@ -139,7 +139,7 @@ def pod_obstacle(reader: StoreReader, members: Sequence[Service], find: ServiceL
         other, _ = found
         if not is_waiting(other) or len(waiting_together(reader, other)) == 1:
             return found
-        # A migration may need one member and be needed by another. It then runs against the stable pods.
+        # A migration may depend on one member while another member depends on it. It then runs against the stable pods.
         return found if names.isdisjoint(_awaited_names(reader, other)) else None
 
     for member in members:

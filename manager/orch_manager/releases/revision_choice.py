@@ -1,7 +1,7 @@
 """Decides whether a slot's next task runs the stable revision or the new one. No I/O.
 
 Scaling, waking from zero, restarts and drains only decide which slots need a task. They all ask this module for the
-revision, so none of them spreads a new revision further than its rollout has come.
+revision, so none of them spreads a new revision to slots that its rollout has not reached.
 
 - While the new revision waits for a dependency, every slot gets the stable revision.
 - While the rollout is paused or at the canary stage, the slots that it has not reached get the stable revision.
@@ -164,7 +164,7 @@ def _revision_while_waiting(slot: Slot, service: Service, tasks: Sequence[Task])
         return None
     last = task_states.newest(tasks)
     if last is not None and last.spec_version != revision.spec_version and _has_run_once(last):
-        return None  # such as a migration, which must neither start early nor go back
+        return None  # A migration must neither start early nor run its earlier revision again.
     if any(map(task_states.should_run, tasks)):
         return revision
     # Only a revision that has succeeded may start in further slots.
@@ -204,7 +204,7 @@ def _is_still_stable(slot: Slot, service: Service, reach: Reach) -> bool:
     if tasks:
         live = [task for task in tasks if task_states.should_run(task)]
         return bool(live) and all(belongs_to(task, service.previous) for task in live)
-    # The slots that the release itself adds are the new revision's, and so are those of a service without tasks.
+    # The new revision gets the slots that the release adds, and all slots of a service that has no tasks.
     if isinstance(slot, str) or slot > service.previous.spec.mode.replicated.replicas:
         return False
     others = (task for own in reach.tasks.values() for task in own if task_states.should_run(task))

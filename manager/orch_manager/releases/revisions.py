@@ -41,7 +41,7 @@ _CARRIED_OVER: Final = effects.SETTINGS | {EFFECT_REROUTES}
 
 
 def revise(service: Service, spec: ServiceSpec) -> Service:
-    """Returns a copy of a service with a new spec, and with the revisions that follow from that."""
+    """Returns a copy of a service that has a new spec, with its revision numbers and previous revision updated."""
     old = service.spec
     edited = copy_of(service)
     is_new_task_spec = not effects.is_same_task_spec(old, spec)
@@ -91,7 +91,7 @@ def return_to_stable(service: Service) -> None:
 
 
 def mark_previous_rolled_back(service: Service) -> None:
-    """Records in an editable service that a rollback has left its previous revision, so that none returns to it.
+    """Marks an editable service's previous revision as rolled back, so that no later rollback restores it.
 
     A revision that never succeeded keeps its phase, because it cannot be restored even with force.
     """
@@ -115,13 +115,13 @@ def _counts_as_succeeded(service: Service) -> bool:
     if is_stopped(service):
         return False  # it may never have had a task
     if _is_monitored(service):
-        return True  # all its tasks have lasted, and Docker's client has reported success
+        return True  # All its tasks have passed monitoring, and Docker's client has reported success.
     if sidecar_target(service.spec.task) and pod_revision(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
     if service.rollout.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
-        return False  # the stable revision is that of the service whose routes it takes over
+        return False  # The service whose routes it takes over still provides the stable revision.
     is_first = not service.HasField("previous") or effects.is_same_task_spec(service.previous.spec, service.spec)
-    # Swarm's clients create a service, update it at once, and expect to be able to return.
+    # Swarm's clients create a service, update it at once, and expect to be able to roll back.
     has_failed = service.rollout.phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)
     return is_first and not (has_failed or is_waiting(service) or service.rollout.evaluation.cause == CAUSE_RESTARTING)
 
@@ -169,7 +169,7 @@ def _keep_as_previous(service: Service, phase: RolloutPhase.ValueType) -> None:
 
 
 def _is_rollback_step(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Returns whether two specs differ in more than what `_carry_over` keeps."""
+    """Returns whether a rollback would undo this change, which is more than a change of settings or routes."""
     return bool(effects.lasting_effects(old, new) - _CARRIED_OVER)
 
 
@@ -203,7 +203,7 @@ def _carry_over_routes(old: ServiceSpec, new: ServiceSpec, target: ServiceSpec) 
 
     before, after, routes = by_name(old), by_name(new), by_name(target)
     pairs = [(route, routes[name]) for name, route in before.items() if name in routes and routes[name].port]
-    # For each port of the present task spec, the one on which the target's task spec listens instead.
+    # Maps each container port of the current spec to the port on which the rollback target listens instead.
     ports = {present.port: own.port for present, own in pairs}
     protocols = {(present.port, present.protocol): own.protocol for present, own in pairs}
     for name, route in after.items():

@@ -61,7 +61,7 @@ def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:
     """Makes an editable service part of its stack's rollback.
 
     The abandoned revision stops being the stable one, so that no replacement task or automatic rollback brings it back.
-    The restored revision takes its place if `has_succeeded` says that the restored release had succeeded.
+    The restored revision becomes the stable one if the restored release had succeeded (`has_succeeded`).
     """
     if not is_scheduled(edited) or has_fallback(edited):  # a scheduled run still waits for its dependencies
         set_wait(edited, None)

@@ -4,7 +4,7 @@ If routes and ports followed the spec at once, renaming `web` to `site` would se
 yet to start, and may never work. So a service *declares* routes and ports in its spec, and *lists* the exceptions in
 `Service.routes_and_ports`. Two rules apply:
 
-- Within one service, what only the previous revision declares stays until the rollout has ended.
+- Within one service, a route or port that only the previous revision declares stays until the rollout has ended.
 - Between the services of a stack, **a route or port goes to the service that declares it while that service is ready,
   and to its old service otherwise** (`_server`). It is *pending* for the service that does not get it. The old service
   gives it up when the new service has succeeded, or when a deploy leaves the route or port out.
@@ -79,7 +79,7 @@ def _can_move(route_or_port: RouteOrPort) -> bool:
 
 
 def _is_part_of_move(listed: RouteOrPort, *, is_declared: bool) -> bool:
-    """Returns whether a service lists a route or port for a move between services, which outlasts its own rollouts."""
+    """Returns whether a route or port is moving between two services. Such an entry stays when a rollout ends."""
     is_awaited = listed.is_pending and is_declared
     return listed.is_moving or is_awaited
 
@@ -93,7 +93,7 @@ def _store(service: Service, routes_and_ports: dict[_Key, RouteOrPort]) -> None:
 
 
 def keep_routes_and_ports(edited: Service, service: Service) -> None:
-    """Makes `edited`, which is `service` with another spec, keep what the tasks of its previous revision serve.
+    """Keeps the routes and ports that a service's old tasks still serve. `edited` is `service` with its new spec.
 
     For example, an update replaces port 80 with 81. The service then declares 81, and lists 80 until the rollout ends.
     If a rollback declares 80 again before that, the port has never closed.
@@ -107,7 +107,7 @@ def keep_routes_and_ports(edited: Service, service: Service) -> None:
         for key, each in dropped.items():
             # A change that replaces no task applies at once, unless the route or port is already kept for a rollout.
             is_removed_in_place = edited.spec_version == service.spec_version and key not in listed
-            # One that the service no longer serves may have another owner by now.
+            # A route or port that the service no longer serves may have another owner by now.
             if key in served and not is_removed_in_place:
                 # A route's settings, such as its certificate, change in place, so the served ones are the latest. A
                 # port must lead to the old tasks, and the served one may have a new revision's target or host mode.
@@ -166,13 +166,13 @@ def restore_moving_targets(edited: Service, spec: ServiceSpec) -> None:
 
 
 class _Claimant:
-    """A service while the routes and ports of its stack are assigned."""
+    """The working copy of one service's routes and ports, while those of its stack are assigned."""
 
     def __init__(self, reader: StoreReader, service: Service, now_ms: int, leader_since_ms: int) -> None:
         self._reader = reader
         self.service = service
         self.declared = _declared(service, service.spec)
-        #: What its stable revision declares, while it has a new revision.
+        #: The routes and ports of the stable revision. It is empty unless the service has a new revision.
         self.stable = _declared(service, service.previous.spec) if has_fallback(service) else {}
         #: Editable copies of `Service.routes_and_ports`, and of the ID of the old service for error-rate analysis.
         self.listed = _by_key(service.routes_and_ports)
@@ -257,7 +257,7 @@ def _assign(key: _Key, claimants: Sequence[_Claimant]) -> None:
 
 
 def _note_old_service(key: _Key, new: _Claimant, others: Sequence[_Claimant], server: _Claimant | None) -> None:
-    """Chooses the service with whose error rate a new service is compared, as it has no stable revision of its own."""
+    """Chooses the old service that gives a new service its baseline error rate, in place of a stable revision."""
     if new.old_service_id or new.service.HasField("stable_revision") or not new.declared[key].route.port:
         return
     for other in others:
@@ -375,7 +375,7 @@ class RouteAndPortMover:
         return bool(self._dirty)
 
     def step(self, transaction: Transaction) -> int | None:
-        """Stores the changes. Those of one stack are stored together, so that each route or port has one server."""
+        """Stores each stack's changes together, so that a route or port always belongs to exactly one service."""
         self._dirty.update(key for key, due_ms in self._watched.items() if 0 < due_ms <= transaction.now_unix_ms)
         for group_id in sorted(self._dirty):
             if not transaction.has_room():

@@ -1,6 +1,6 @@
 """Evaluates a service's rollout on the leader, and stores its phase.
 
-`orch_model.services.rollout_status` judges the service's own tasks. This module adds what depends on the rest of the
+`orch_model.services.rollout_status` evaluates the service's own tasks. This module adds what depends on the rest of the
 cluster: the other members of a pod, the other services of the stack, and the heartbeats of nodes.
 """
 
@@ -85,7 +85,7 @@ def record_rollout_status(
     if _replaces_with_nothing(transaction, service):
         status = status_after(service, RolloutEvent.FAILED, objects.CAUSE_UNPLACED)
     edited.rollout.phase = status.phase
-    # Each write makes a concurrent `docker service update` fail, so further crashes do not change the task.
+    # Each write makes a concurrent `docker service update` fail, so further crashes do not update `task_id`.
     if status.cause != service.rollout.evaluation.cause:
         edited.rollout.evaluation.cause = status.cause
         edited.rollout.evaluation.task_id = status.task_id
@@ -102,8 +102,8 @@ def record_rollout_status(
 def _remember_ports(reader: StoreReader, service: Service, edited: Service, tasks: Sequence[Task]) -> None:
     """Stores in `edited` on which ports the latest revision listens, for new tasks in slots that have no history.
 
-    To save writes, that happens only when the phase changes. The exception is a task that has waited in vain for a
-    port, because the remaining slots should not wait for that port too.
+    To save writes, the ports are stored only when the phase changes. The exception is a task whose wait for a port has
+    timed out, because the remaining slots should not wait for that port too.
     """
     has_waited_in_vain = any(task.status.closed_ports and task_states.is_serving(task) for task in tasks)
     if edited.rollout.phase == service.rollout.phase and not has_waited_in_vain:
@@ -148,7 +148,7 @@ def _is_revision_unconfirmed(inputs: RolloutInputs, heartbeats: Heartbeats) -> b
 
 
 def _displaces_others(reader: StoreReader, service: Service) -> bool:
-    """Returns whether a service's success may remove another service, or take a route or port from it for good."""
+    """Returns whether a service's success may remove another service, or permanently take over its route or port."""
     if not service.stack_id:
         return False
     for other in reader.find(Service, stack_id=service.stack_id):
@@ -182,7 +182,7 @@ def retry_if_unwell(reader: StoreReader, service: Service, now_ms: int) -> None:
     """
     if service.rollout.phase not in (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_FAILED):
         return
-    if is_stopped(service):  # its start begins an evaluation
+    if is_stopped(service):  # `orch stack start` will begin an evaluation.
         return
     if fails_requests(service):  # only a new update compares the revisions again
         return

@@ -72,12 +72,12 @@ class StackPhaseRecorder:
             found.add(objects.ROLLOUT_PHASE_IN_PROGRESS)
         phase = min(found, key=_WORST_FIRST.index, default=objects.ROLLOUT_PHASE_SUCCEEDED)
         if stack.current.atomic.HasField("failure") and is_open(stack):
-            return  # its rollback is on the way
+            return  # The leader is about to roll the release back.
         if stack.current.atomic.deadline_unix_ms and only_awaits_promotion(services):
             stack = copy_of(stack)
             stack.current.atomic.deadline_unix_ms = 0
             transaction.stage(stack)
-        # After a user has removed or rolled back a service, those pending removal stay until the next deploy.
+        # After a user has removed or rolled back a service, pruned services stay until the next deploy.
         if stack.current.keeps_pending_removals:
             services = [service for service in services if is_given_up(transaction, service)]
         if phase == objects.ROLLOUT_PHASE_SUCCEEDED and not finish_pending_removals(transaction, services):

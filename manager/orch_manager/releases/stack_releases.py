@@ -62,7 +62,7 @@ def last_successful(stack: Stack, new: StackRelease | None = None) -> StackRelea
 def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[StackRelease]:
     """Returns the successful releases, except those with a task spec that has never run because it had 0 replicas.
 
-    Such a task spec only counts if its service has replicas in `latest`, because a rollback may keep that count.
+    A release is excluded only if that service has replicas in `latest`, because a rollback may keep the replica count.
     """
     successful = list(filter(is_successful, releases))
     wanted = {spec.annotations.name for spec in latest.spec.services if not _is_stopped(spec)}
@@ -115,7 +115,7 @@ def choose_release(
 
 
 def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> StackRelease | None:
-    """Returns the `rollback_target` of a stack, preferably judged by the replica counts that its services have now.
+    """Returns the `rollback_target` of a stack, trying first with the replica counts that its services have now.
 
     Those counts may differ from the current release's, because `orch service scale` creates no release.
     """
@@ -129,7 +129,7 @@ def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> Stack
 
 
 def is_rolled_back(stack: Stack) -> bool:
-    """Returns whether the current release is a rollback that has worked."""
+    """Returns whether the current release is a rollback that has succeeded."""
     return bool(stack.current.restored_release) and is_successful(stack.current)
 
 
@@ -156,7 +156,7 @@ def note_rollback(rollback: StackRelease, earlier: Sequence[StackRelease]) -> No
 
 
 def mark_undone(releases: Sequence[StackRelease], restored: Iterable[ServiceSpec]) -> None:
-    """Marks every release that contains a revision which a rollback has left.
+    """Marks every release that contains a revision which has just been rolled back.
 
     A service keeps only two revisions, so older releases need a record of their own.
 
@@ -170,7 +170,7 @@ def mark_undone(releases: Sequence[StackRelease], restored: Iterable[ServiceSpec
         abandoned = by_name[0].get(name, spec)
         if effects.is_only_tuned(abandoned, spec):
             continue
-        # A rollback that keeps the task spec has undone a change such as `proxy_protocol`, and not the program.
+        # A rollback that keeps the task spec has undone a change such as `proxy_protocol`, and not the image.
         keeps_tasks = effects.is_same_task_spec(abandoned, spec)
         is_same_revision = effects.is_only_tuned if keeps_tasks else effects.is_same_task_spec
         for release, specs in zip(releases, by_name, strict=True):

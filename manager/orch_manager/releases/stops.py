@@ -136,7 +136,7 @@ def with_start_checked(reader: StoreReader, service: Service, find: ServiceLooku
 
 
 def _is_release_on_its_way(reader: StoreReader, pruned: Service, find: ServiceLookup) -> bool:
-    """Returns whether the release that removes `pruned` is likely to succeed, so that starting it would be useless."""
+    """Returns whether the release that removes `pruned` is likely to succeed, so `pruned` need not start."""
     stack = reader.get(Stack, pruned.stack_id)
     if stack is None or stack.current.phase not in (ROLLOUT_PHASE_IN_PROGRESS, ROLLOUT_PHASE_MONITORING):
         return False
@@ -176,6 +176,6 @@ def _is_working(reader: StoreReader, service: Service) -> bool:
     """Returns whether a service is still rolling out, or is running a one-shot task that may yet complete."""
     if is_undecided(service):
         return True
-    # A long one-shot task passes for a server before it completes.
+    # A long one-shot task looks like a server until it completes.
     live = list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))
     return may_complete(service) and bool(live) and all(map(task_states.is_serving, live))

@@ -54,9 +54,9 @@ async def read_image_volumes(
 
     Args:
         calls: sends requests to nodes.
-        images: the pinned digests. Each has the image's name if its registry may be asked when no node has the image,
-            and otherwise "". An image that a service already runs has none, so that deploys do not wait again and
-            again for a registry that is down.
+        images: maps pinned digests to image names. If no node has an image, its registry is asked, unless the name is
+            "". The name is empty for an image that a service already runs, so that a registry outage does not delay
+            every deploy.
         credentials_for: returns the credentials for an image's registry. Without it, no registry is asked.
     """
     digests = sorted(digest for digest in images if "sha256:" in digest)  # The others are placeholders in a plan.

@@ -1,4 +1,4 @@
-"""Decides which services of a deploy start first and roll back on failure, without being told to (decision 117).
+"""Decides which services of a deploy get ``start-first`` and ``rollback`` by default (decision 117).
 
 A service qualifies if it takes traffic, listens on a port, and writes to no volume or bind mount. That must hold for
 the tasks that are replaced as well as for the new ones. A pod qualifies as a whole, and its main service gets the
@@ -31,8 +31,8 @@ ImageVolumes = Mapping[str, Sequence[str]]
 def infer_update_settings(reader: StoreReader, members: Sequence[Member], volumes: ImageVolumes) -> dict[str, str]:
     """Adds the safe defaults to the admitted specs of a deploy, which have only the settings that the user wrote.
 
-    Only a deploy that makes a new revision decides anew. Otherwise a service keeps what it has, so that an unchanged
-    file changes nothing.
+    The settings are inferred only for a new revision. Any other service keeps its stored settings, so that deploying an
+    unchanged file changes nothing.
 
     Returns:
         By name, why each service that takes traffic must stop first, unless its file sets the order.
@@ -72,7 +72,7 @@ def review_inferred_settings(spec: ServiceSpec, stored: ServiceSpec, volumes: Im
 
 
 def needed_services(specs: Iterable[ServiceSpec]) -> set[str]:
-    """Returns the names of the services that others depend on while they run, rather than wait for to finish."""
+    """Returns the names of the services in any `depends_on`, except those that are only expected to complete."""
     finishes = types.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
     return {each.service for spec in specs for each in spec.depends_on if each.condition != finishes}
 
@@ -105,7 +105,7 @@ def written_mount(container: ContainerSpec) -> str:
 
 
 def written_data(container: ContainerSpec, volumes: ImageVolumes) -> str:
-    """Returns why a container may have data that a second one must not share or miss, or "" if it has none."""
+    """Returns why a container may be stateful, such as "writes to volume data", or "" if it is stateless."""
     if mount := written_mount(container):
         return f"writes to {mount}"
     if not container.image_digest.startswith("sha256:") and "@" not in container.image_digest:
