@@ -32,7 +32,8 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
     """Returns the spec that a manual rollback restores. The replica count is kept unless it is the only difference.
 
     Raises:
-        FailedPrecondition: no earlier revision has succeeded, or it was rolled back itself and `force` is not set.
+        FailedPrecondition: no earlier revision has succeeded, it was rolled back itself and `force` is not set, or
+            the rollback would only scale the service to 0.
     """
     if not service.HasField("previous"):
         raise FailedPrecondition(what, "there is no previous specification to roll back to")
@@ -49,6 +50,8 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
     spec.mode.CopyFrom(service.spec.mode)
     if spec == service.spec:
         spec.mode.CopyFrom(service.previous.spec.mode)
+        if spec.mode.HasField("replicated") and not spec.mode.replicated.replicas:
+            raise FailedPrecondition(what, "its previous revision had no replicas", "scale it to 0 if you want that")
     return spec
 
 

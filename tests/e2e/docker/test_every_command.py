@@ -97,6 +97,7 @@ def manager(version: int, tmp_path_factory: pytest.TempPathFactory, busybox: str
     with running_playground(playground, "--own-images"):
         build_test_image(playground, Path(busybox))
         uses = "--network net --secret key --config page --constraint node.role==worker"
+        uses += " --label orch.listen_timeout=0"  # nothing listens on its published port
         script = f"""
             network create -d overlay --attachable net
             secret create key -

@@ -389,6 +389,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Partition(120, FailOver()),
     ),
     "rollback-of-a-routed-site-without-replicas": (Shape(route=True), Deploy(), Deploy(), Scale(0), RollBackStack()),
+    "rollback-does-not-scale-to-zero": (Shape(), Deploy(), Scale(0), DeployWorker(), RollBackService()),
     "predecessor-outlasts-a-manual-rollback": (
         Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
         Deploy(),
