@@ -79,6 +79,13 @@ if [ ! -d "$prefix/usr" ]; then
     echo "install-clients: SKIPPED Redis: run apt-get update and try again" >&2
 fi
 
+prefix=/var/cache/orch-tests/nginx
+if [ ! -d "$prefix/usr" ]; then
+  mkdir -p "$prefix"
+  (cd "$prefix" && apt-get -qq download nginx && dpkg --extract ./*.deb .) ||
+    echo "install-clients: SKIPPED nginx: run apt-get update and try again" >&2
+fi
+
 prefix=/var/cache/orch-tests/ansible
 if [ ! -x "$prefix/bin/ansible-community" ]; then
   "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"

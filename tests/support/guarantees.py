@@ -8,7 +8,7 @@ A test names the guarantee that it checks with ``@pytest.mark.guarantee("no ackn
 GUARANTEES = {
     "Compose files and Docker tools work": "Compose files and Docker's own tools work with a cluster.",
     "HTTPS is automatic": "A route gets a certificate, which is renewed without losing a request.",
-    "releases lose no request": "A rolling update or a drain of a service with a health check loses no request.",
+    "releases lose no request": "A rolling update or a drain of a stateless web service loses no request.",
     "volumes keep their data": "A volume outlives its tasks, and can move with them to another node.",
     "volumes are backed up": "A volume with a backup policy is backed up consistently, and can be restored.",
     "a volume can have a standby": "Any volume can be replicated to a standby on another node.",

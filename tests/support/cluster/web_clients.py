@@ -52,9 +52,11 @@ class Site:
     address: str
     root: Path
     port: int = 443
+    #: When the client gives up.
+    timeout_s: float = TIMEOUT_S
 
     def connect(self) -> ssl.SSLSocket:
-        with socket.create_connection((self.address, self.port), TIMEOUT_S) as plain:
+        with socket.create_connection((self.address, self.port), self.timeout_s) as plain:
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return _context(self.root).wrap_socket(plain, server_hostname=self.host)
 

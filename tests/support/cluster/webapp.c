@@ -3,7 +3,8 @@
  *
  * A response has the status $STATUS (200 by default), and the request's head as its body. Its headers are Version
  * ($VERSION), Task ($HOSTNAME), Received (the size of the request's body) and Healthy-Since (when /health was first
- * requested, in Unix milliseconds). The request header Sleep delays the response by that many milliseconds.
+ * requested, in Unix milliseconds). The request header Sleep delays the response by that many milliseconds, and
+ * so does $SLEEP_MS.
  * After a WebSocket handshake, which must use the key from RFC 6455, section 1.3, it sends back every byte.
  */
 #define _GNU_SOURCE
@@ -56,7 +57,7 @@ static int answer(int sock)
     struct timespec now;
     if (is_check && !healthy_since_ms && !clock_gettime(CLOCK_REALTIME, &now))
         healthy_since_ms = now.tv_sec * 1000 + now.tv_nsec / 1000000;
-    long sleep_ms = number_after(head, "\nsleep:");
+    long sleep_ms = number_after(head, "\nsleep:") + atol(setting("SLEEP_MS", "0"));
     if (sleep_ms) usleep(sleep_ms * 1000);
     length = snprintf(buffer, sizeof buffer,
         "HTTP/1.1 %s -\r\nVersion: %s\r\nTask: %s\r\nReceived: %ld\r\nHealthy-Since: %ld\r\nContent-Length: %zu\r\n\r\n%s",
