@@ -115,6 +115,7 @@ class Stacks(Objects[Stack]):
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
         if_release: int | None = None,
         atomic_timeout_s: float | None = None,
+        force: bool = False,
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
 
@@ -139,6 +140,7 @@ class Stacks(Objects[Stack]):
             if_release: raise `OutOfDate` unless the stack is at this release. With 0, the stack must not exist.
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
                 leader rolls back to the last successful release, even if no client is waiting.
+            force: stop a running migration instead of waiting for it.
 
         Raises:
             StackFileError: the file is not valid.
@@ -160,6 +162,7 @@ class Stacks(Objects[Stack]):
             await wait_for_names_and_ports(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         request.if_release = if_release or 0
         request.if_absent = if_release == 0
+        request.force = force
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
         with locating_refusals(loaded):
@@ -190,7 +193,7 @@ class Stacks(Objects[Stack]):
                 since.
             to: the number of a release from `history`. The default is the last successful release before the current
                 one.
-            force: also allow restoring an unsuccessful release.
+            force: also allow restoring an unsuccessful release, and stop a running migration instead of waiting for it.
             keep_secrets: keep the current secrets. Otherwise, a warning names each secret that reverts to older
                 content.
             run_jobs: run the release's jobs and one-shot tasks again. Otherwise, they count as completed.
@@ -207,6 +210,7 @@ class Stacks(Objects[Stack]):
         request = ApplyStackRequest(
             spec=StackSpec(name=name),
             rollback=StackRollback(to_release=to, force=force, keep_secrets=keep_secrets, run_jobs=run_jobs),
+            force=force,
             request_id=os.urandom(16).hex(),
             if_release=if_release,
         )

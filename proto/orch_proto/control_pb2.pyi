@@ -194,6 +194,7 @@ class ApplyStackRequest(_message.Message):
     INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
     LOGINS_FIELD_NUMBER: _builtins.int
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """Who deploys the stack. The manager sets this to the caller's name."""
@@ -213,6 +214,8 @@ class ApplyStackRequest(_message.Message):
     """Apply only if the stack does not exist."""
     atomic_timeout_ms: _builtins.int
     """If not 0, the leader rolls the stack back if the release fails or takes longer than this."""
+    force: _builtins.bool
+    """Stop a running migration that this request would otherwise wait for."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
@@ -252,10 +255,11 @@ class ApplyStackRequest(_message.Message):
         inactive_services: _abc.Iterable[_builtins.str] | None = ...,
         logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
         atomic_timeout_ms: _builtins.int = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2178,13 +2182,10 @@ class WatchRequest(_message.Message):
     BRIEF_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
     FILTERS_FIELD_NUMBER: _builtins.int
-    DOWN_NODES_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     BATCHED_FIELD_NUMBER: _builtins.int
     brief: _builtins.bool
     """Omit the data of configs and the bulky fields of tasks, like ListRequest.brief."""
-    down_nodes: _builtins.bool
-    """For nodes, ignore the filters and watch only the nodes that are down, including when they come back up."""
     stale: _builtins.bool
     """Allow the manager to answer from its own copy of the state, even without a quorum."""
     batched: _builtins.bool
@@ -2203,13 +2204,12 @@ class WatchRequest(_message.Message):
         brief: _builtins.bool = ...,
         kinds: _abc.Iterable[_types_pb2.ObjectKind.ValueType] | None = ...,
         filters: _abc.Iterable[Global___Filter] | None = ...,
-        down_nodes: _builtins.bool = ...,
         stale: _builtins.bool = ...,
         batched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batched", b"batched", "brief", b"brief", "down_nodes", b"down_nodes", "filters", b"filters", "kinds", b"kinds", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batched", b"batched", "brief", b"brief", "filters", b"filters", "kinds", b"kinds", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2444,7 +2444,7 @@ class ServiceStatus(_message.Message):
         *,
         name: _builtins.str = ...,
         state: Global___ServiceStatus.State.ValueType = ...,
-        phase: _objects_pb2.RolloutPhase.ValueType = ...,
+        phase: _objects_pb2.RolloutPhase.ValueType | None = ...,
         reason: _builtins.str = ...,
         failing_task_id: _builtins.str = ...,
         error: _builtins.str = ...,
@@ -2469,18 +2469,22 @@ class ServiceStatus(_message.Message):
         is_skipped: _builtins.bool = ...,
         is_stopped: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "canaries", b"canaries", "completed", b"completed", "endpoint", b"endpoint"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "_phase", b"_phase", "canaries", b"canaries", "completed", b"completed", "endpoint", b"endpoint", "phase", b"phase"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "canaries", b"canaries", "completed", b"completed", "crashed_task_id", b"crashed_task_id", "crashes", b"crashes", "desired", b"desired", "endpoint", b"endpoint", "error", b"error", "failing_task_id", b"failing_task_id", "is_idle", b"is_idle", "is_scheduled", b"is_scheduled", "is_skipped", b"is_skipped", "is_stopped", b"is_stopped", "is_unfinished", b"is_unfinished", "last_crash", b"last_crash", "name", b"name", "outdated", b"outdated", "phase", b"phase", "preparing_images", b"preparing_images", "preparing_node_ids", b"preparing_node_ids", "reason", b"reason", "restarts", b"restarts", "running", b"running", "slots", b"slots", "state", b"state", "stopping", b"stopping", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "_phase", b"_phase", "canaries", b"canaries", "completed", b"completed", "crashed_task_id", b"crashed_task_id", "crashes", b"crashes", "desired", b"desired", "endpoint", b"endpoint", "error", b"error", "failing_task_id", b"failing_task_id", "is_idle", b"is_idle", "is_scheduled", b"is_scheduled", "is_skipped", b"is_skipped", "is_stopped", b"is_stopped", "is_unfinished", b"is_unfinished", "last_crash", b"last_crash", "name", b"name", "outdated", b"outdated", "phase", b"phase", "preparing_images", b"preparing_images", "preparing_node_ids", b"preparing_node_ids", "reason", b"reason", "restarts", b"restarts", "running", b"running", "slots", b"slots", "state", b"state", "stopping", b"stopping", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__canaries: _TypeAlias = _typing.Literal["canaries"]  # noqa: Y015
     _WhichOneofArgType__canaries: _TypeAlias = _typing.Literal["_canaries", b"_canaries"]  # noqa: Y015
     _WhichOneofReturnType__completed: _TypeAlias = _typing.Literal["completed"]  # noqa: Y015
     _WhichOneofArgType__completed: _TypeAlias = _typing.Literal["_completed", b"_completed"]  # noqa: Y015
+    _WhichOneofReturnType__phase: _TypeAlias = _typing.Literal["phase"]  # noqa: Y015
+    _WhichOneofArgType__phase: _TypeAlias = _typing.Literal["_phase", b"_phase"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__canaries) -> _WhichOneofReturnType__canaries | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__completed) -> _WhichOneofReturnType__completed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__phase) -> _WhichOneofReturnType__phase | None: ...
 
 Global___ServiceStatus: _TypeAlias = ServiceStatus  # noqa: Y015
 

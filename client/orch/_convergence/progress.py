@@ -142,6 +142,6 @@ def progress_of(status: ServiceStatus) -> ServiceProgress:
         is_skipped=status.is_skipped,
         is_stopped=status.is_stopped,
         error=status.error,
-        phase=enum_word(RolloutPhase, status.phase) if status.phase else "",
+        phase=enum_word(RolloutPhase, status.phase) if status.HasField("phase") else "",
         slots=dict(status.slots),
     )

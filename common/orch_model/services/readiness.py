@@ -14,7 +14,7 @@ from orch_model.services.revisions import AnyRevision, has_fallback
 from orch_model.services.rollouts import was_rolled_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import ListeningPorts, PortWait, Service, Task
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, TASK_STATE_RUNNING, EndpointSpec
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, EndpointSpec
 
 #: The most ports that a message lists. A service may publish a range of hundreds.
 _LISTED_PORTS: Final = 5
@@ -104,8 +104,8 @@ def _shows_ports(task: Task, revision: AnyRevision) -> bool:
 
 
 def awaits_ports(task: Task) -> bool:
-    """Returns whether a task has started, but is not ready because it does not listen on its ports yet."""
-    return task.status.state < TASK_STATE_RUNNING and bool(task.status.closed_ports)
+    """Returns whether a task has started, but has never been ready because it has not listened on its ports."""
+    return bool(task.status.closed_ports) and not task.running_since_unix_ms
 
 
 def describe_ports(ports: Sequence[int]) -> str:

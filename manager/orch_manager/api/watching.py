@@ -12,13 +12,11 @@ from orch_manager.api.listing import view_of
 from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_visible, visible_matches
 from orch_manager.state.queries import candidates, kind_of
-from orch_manager.state.task_states import node_is_up
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import API_KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_proto.control_pb2 import WatchAction, WatchEvent, WatchRequest
-from orch_proto.objects_pb2 import Node
 from orch_rpc.batching import by_size
 from orch_rpc.errors import Unavailable
 
@@ -41,19 +39,13 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
         Unavailable: the client reads too slowly, or the manager is stopping.
     """
     kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or API_KINDS
-    is_selected = visible_matches(store, request.filters)
-
-    def matches(item: StoreObject) -> bool:
-        if request.down_nodes and isinstance(item, Node):
-            return not node_is_up(item)
-        return is_selected(item)
+    matches = visible_matches(store, request.filters)
 
     def snapshot() -> tuple[int, list[StoreObject]]:
         index = store.index
         items: list[StoreObject] = []
         for kind in kinds:
-            filters = () if request.down_nodes and kind is Node else request.filters
-            items += filter(matches, candidates(store, kind, filters))
+            items += filter(matches, candidates(store, kind, request.filters))
         return index, items
 
     def messages(action: WatchAction.ValueType, items: Iterable[tuple[int, StoreObject]]) -> Iterator[WatchEvent]:

@@ -31,7 +31,7 @@ from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.resource_pressure import RESOURCES
 from orch_model.services.job_completions import SlotState
-from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped, is_suspended
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_standalone, is_stopped, is_suspended
 from orch_model.status.backup_problems import is_overdue
 from orch_model.status.standby_problems import is_standby_overdue
 from orch_proto.backups_pb2 import BackupRecord
@@ -403,7 +403,7 @@ class ObjectCollector:
                 continue  # its missing replicas must not raise an alert
             named = _labels_of(self._store, service)
             stopped.add_metric(named, is_stopped(service))
-            if service.rollout.phase:
+            if not is_standalone(service):
                 phase.add_metric([*named, enum_word(RolloutPhase, service.rollout.phase)], 1)
             for route in service.failing_routes:
                 failing.add_metric([*named, route.host, route.path or "/"], route.error_percent / 100)

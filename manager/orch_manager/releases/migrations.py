@@ -67,6 +67,15 @@ def is_finishing_migration(service: Service) -> bool:
     return name_of(service) in service.rollout.wait.migrations
 
 
+def awaited_migration_tasks(reader: StoreReader, stack_id: str) -> list[Task]:
+    """Returns the tasks of a stack's replaced or pruned migrations, which a forced deploy stops.
+
+    The rollout still waits until they have exited, so that two runs never overlap.
+    """
+    finishing = filter(is_finishing_migration, reader.find(Service, stack_id=stack_id))
+    return [task for service in finishing for task in _unfinished_tasks(reader, service, service)]
+
+
 def wait_for_migrations(
     reader: StoreReader, edited: Service, migrations: Sequence[Service], now_ms: int, *, is_rollback: bool
 ) -> Wait | None:

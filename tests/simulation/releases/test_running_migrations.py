@@ -105,6 +105,25 @@ def test_the_next_run_starts_when_the_running_one_has_ended(kind: str, result: T
 
 
 @of_each_kind
+@pytest.mark.parametrize("name", ["migrate", "schema"], ids=["changed", "renamed"])
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["at once", "after waiting"])
+def test_a_forced_deploy_stops_the_migration(kind: str, name: str, *, is_repeated: bool) -> None:
+    """That also works if the same file has already been deployed, and is waiting."""
+
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            for force in (False, True) if is_repeated else (True,):
+                third = ApplyStackRequest(spec=release(3, kind, name), prune=True, force=force)
+                await cluster.manager.control.stacks.apply(third)
+                await asyncio.sleep(15)
+            assert running(cluster) == [f"{name} 3", "web 1"]
+            await end(cluster, name)
+            assert running(cluster) == ["web 3"]
+
+    run(scenario())
+
+
+@of_each_kind
 @pytest.mark.parametrize("prune", [True, False], ids=["pruned", "kept"])
 def test_a_renamed_migration_waits_for_its_old_name(kind: str, *, prune: bool) -> None:
     """That holds even if it takes over the volume, which otherwise makes the old service stop first."""

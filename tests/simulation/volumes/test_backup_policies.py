@@ -80,6 +80,7 @@ async def test_a_backup_needs_a_target_and_one_local_copy(cluster: TeamCluster) 
     roaming.volumes[0].backup.cron = "@daily"
     with pytest.raises(FailedPrecondition, match="volume: any"):
         await deploy(cluster, roaming)
+    await deploy(cluster, shop(""))
     await deploy(cluster, shop())
     everywhere = database("agent", volume="shop_data")
     getattr(everywhere.mode, "global").SetInParent()

@@ -193,7 +193,10 @@ _QUOTED = re.compile(
     r"(?:`|\$\(|: |\b(?:run|use|see|with|from|or|then|repeat) |^)orch ((?:--stale )?[a-z][^`;,.:)\n]*)"
 )
 #: Advice about an earlier release quotes the commands of that release.
-_OLD_RELEASE = {("manager/orch_manager/upgrade/checks.py", "cluster backup")}
+_OLD_RELEASE = {
+    ("manager/orch_manager/upgrade/checks.py", "cluster backup"),
+    ("manager/orch_manager/upgrade/rollouts.py", "service promote"),
+}
 
 
 def is_name(word: str) -> bool:

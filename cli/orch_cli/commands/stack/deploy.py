@@ -78,6 +78,7 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
     _add_grant_options(parser)
     parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
+    parser.add_argument("--force", action="store_true", help="stop a running migration instead of waiting for it")
     parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
 
 
@@ -101,7 +102,9 @@ def add_rollback_options(parser: argparse.ArgumentParser) -> None:
         help="keep the current values of the secrets instead of restoring the earlier ones",
     )
     parser.add_argument("--run-jobs", action="store_true", help="run the restored jobs and one-shot tasks again")
-    parser.add_argument("-f", "--force", action="store_true", help="restore the release even if it was not successful")
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="also restore an unsuccessful release, and stop a running migration"
+    )
     _add_grant_options(parser)
     add_wait_options(parser)
     parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
@@ -155,6 +158,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             on_build=on_build,
             confirm=confirm,
             atomic_timeout_s=waiter.timeout_s if arguments.atomic else None,
+            force=arguments.force,
             **_options(arguments),
         )
         if stack.builds or deployment.is_atomic:

@@ -35,8 +35,11 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control_loops.data_safety.writes import data_warnings
+from orch_manager.control_loops.orchestrator.decisions import SetDesired
+from orch_manager.control_loops.orchestrator.writes import set_desired
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
+from orch_manager.releases.migrations import awaited_migration_tasks
 from orch_manager.state.logins import CLUSTER, credentials_for, write_logins
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
@@ -56,7 +59,7 @@ from orch_proto.control_pb2 import (
     SetStackStoppedResponse,
 )
 from orch_proto.objects_pb2 import Service, Stack, StackRelease
-from orch_proto.types_pb2 import ObjectKind
+from orch_proto.types_pb2 import TASK_STATE_SHUTDOWN, ObjectKind
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
@@ -122,6 +125,9 @@ class StackApi:
                 transaction.update(item)
             for item in deployment.creates:
                 transaction.create(item)
+            if request.force:
+                for task in awaited_migration_tasks(transaction, deployment.stack_id):
+                    set_desired(transaction, SetDesired(task, TASK_STATE_SHUTDOWN, "stopped by a forced deploy"))
             write_logins(transaction, deployment.stack_id, request.logins)
             return deployment
 
@@ -260,6 +266,7 @@ class StackApi:
                 request_id=request.request_id,
                 logins=request.logins,
                 confirm_grants=request.confirm_grants,
+                force=request.force,
             )
             check_again(self._store, completed)
             return completed, release
