@@ -23,11 +23,11 @@ def test_traffic_of_many_revisions() -> None:
     async def scenario(cluster: Routed) -> None:
         counts = [RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=n, requests=1) for n in range(2, 101)]
         pages = []
-        for _ in range(600):
+        for _ in range(800):
             cluster.manager.registry.traffic.record("node1", TrafficReport(counts=counts))
             pages.append(_resident_pages())
         assert sorted((await cluster.traffic())[0].revisions) == [97, 98, 99, 100]
-        assert (pages[-1] - pages[50]) * mmap.PAGESIZE < defaults.MIB
+        assert (pages[-1] - pages[250]) * mmap.PAGESIZE < defaults.MIB
 
     simulate(scenario)
 

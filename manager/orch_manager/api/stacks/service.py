@@ -128,6 +128,7 @@ class StackApi:
             if request.force:
                 for task in awaited_migration_tasks(transaction, deployment.stack_id):
                     set_desired(transaction, SetDesired(task, TASK_STATE_SHUTDOWN, "stopped by a forced deploy"))
+                transaction.flush()
             write_logins(transaction, deployment.stack_id, request.logins)
             return deployment
 
