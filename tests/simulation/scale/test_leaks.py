@@ -1,6 +1,8 @@
 """The leader's long-lived protobuf messages stay small, although a message never frees its old values."""
 
 import mmap
+from itertools import pairwise
+from statistics import median
 
 import pytest
 
@@ -23,11 +25,13 @@ def test_traffic_of_many_revisions() -> None:
     async def scenario(cluster: Routed) -> None:
         counts = [RouteCounts(service_id=cluster.web.id, host=HOST, spec_version=n, requests=1) for n in range(2, 101)]
         pages = []
-        for _ in range(800):
+        for _ in range(1200):
             cluster.manager.registry.traffic.record("node1", TrafficReport(counts=counts))
             pages.append(_resident_pages())
         assert sorted((await cluster.traffic())[0].revisions) == [97, 98, 99, 100]
-        assert (pages[-1] - pages[250]) * mmap.PAGESIZE < defaults.MIB
+        # The allocator grows in a few large steps, whereas a leak of 5 kB for each report would show in every interval.
+        growth_pages = median(after - before for before, after in pairwise(pages[::100]))
+        assert growth_pages * mmap.PAGESIZE < defaults.MIB / 4
 
     simulate(scenario)
 
