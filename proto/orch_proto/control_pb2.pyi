@@ -2370,6 +2370,7 @@ class ServiceStatus(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     FAILING_TASK_ID_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    FAILING_TASK_NAME_FIELD_NUMBER: _builtins.int
     DESIRED_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     OUTDATED_FIELD_NUMBER: _builtins.int
@@ -2400,6 +2401,8 @@ class ServiceStatus(_message.Message):
     failing_task_id: _builtins.str
     """The failed task that `reason` refers to, and that task's error, which `reason` may quote."""
     error: _builtins.str
+    failing_task_name: _builtins.str
+    """The name of that task without the stack's prefix, such as "web.2"."""
     desired: _builtins.int
     running: _builtins.int
     """The running tasks on reachable nodes. Those that are neither outdated nor stopping have the latest revision."""
@@ -2448,6 +2451,7 @@ class ServiceStatus(_message.Message):
         reason: _builtins.str = ...,
         failing_task_id: _builtins.str = ...,
         error: _builtins.str = ...,
+        failing_task_name: _builtins.str = ...,
         desired: _builtins.int = ...,
         running: _builtins.int = ...,
         outdated: _builtins.int = ...,
@@ -2471,7 +2475,7 @@ class ServiceStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "_phase", b"_phase", "canaries", b"canaries", "completed", b"completed", "endpoint", b"endpoint", "phase", b"phase"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "_phase", b"_phase", "canaries", b"canaries", "completed", b"completed", "crashed_task_id", b"crashed_task_id", "crashes", b"crashes", "desired", b"desired", "endpoint", b"endpoint", "error", b"error", "failing_task_id", b"failing_task_id", "is_idle", b"is_idle", "is_scheduled", b"is_scheduled", "is_skipped", b"is_skipped", "is_stopped", b"is_stopped", "is_unfinished", b"is_unfinished", "last_crash", b"last_crash", "name", b"name", "outdated", b"outdated", "phase", b"phase", "preparing_images", b"preparing_images", "preparing_node_ids", b"preparing_node_ids", "reason", b"reason", "restarts", b"restarts", "running", b"running", "slots", b"slots", "state", b"state", "stopping", b"stopping", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_canaries", b"_canaries", "_completed", b"_completed", "_phase", b"_phase", "canaries", b"canaries", "completed", b"completed", "crashed_task_id", b"crashed_task_id", "crashes", b"crashes", "desired", b"desired", "endpoint", b"endpoint", "error", b"error", "failing_task_id", b"failing_task_id", "failing_task_name", b"failing_task_name", "is_idle", b"is_idle", "is_scheduled", b"is_scheduled", "is_skipped", b"is_skipped", "is_stopped", b"is_stopped", "is_unfinished", b"is_unfinished", "last_crash", b"last_crash", "name", b"name", "outdated", b"outdated", "phase", b"phase", "preparing_images", b"preparing_images", "preparing_node_ids", b"preparing_node_ids", "reason", b"reason", "restarts", b"restarts", "running", b"running", "slots", b"slots", "state", b"state", "stopping", b"stopping", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__canaries: _TypeAlias = _typing.Literal["canaries"]  # noqa: Y015
     _WhichOneofArgType__canaries: _TypeAlias = _typing.Literal["_canaries", b"_canaries"]  # noqa: Y015

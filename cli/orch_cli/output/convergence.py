@@ -27,6 +27,7 @@ _MARKS: Final = {
 _UNSUCCESSFUL: Final = (
     ServiceConvergence.FAILED,
     ServiceConvergence.PAUSED,
+    ServiceConvergence.ROLLING_BACK,
     ServiceConvergence.ROLLED_BACK,
     ServiceConvergence.BLOCKED,
     ServiceConvergence.UNPLACED,
@@ -75,13 +76,25 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
     """Returns a short description of what a service is doing."""
     if pull := transfers.get(service.name):
         return f"{pull.node}: {describe_transfer(pull.transfer)}"
-    if service.status in _UNSUCCESSFUL:
+    if service.status in _UNSUCCESSFUL or _is_not_run_again(service):
         return service.state
     if service.completed is not None and service.desired:
         return service.reason or (f"{service.running} running" if service.running else service.state)
     if service.status is ServiceConvergence.CONVERGED:
         return "running" if service.desired else service.reason or "no replicas"
     return service.reason or ("updating" if service.up_to_date == service.desired else service.status.value)
+
+
+def _is_not_run_again(service: ServiceProgress) -> bool:
+    """Returns whether a rollback has restored a job or one-shot service as completed, and it has no task left."""
+    return service.is_skipped and service.status is ServiceConvergence.CONVERGED
+
+
+def _completed(service: ServiceProgress) -> int | None:
+    """Returns the number of completed tasks of a job or a finished one-shot service, and otherwise None."""
+    if 0 < service.desired == service.slots.get("completed"):
+        return service.desired
+    return service.completed
 
 
 def _needs_no_description(service: ServiceProgress) -> bool:
@@ -103,9 +116,7 @@ def _counts(service: ServiceProgress, *, is_brief: bool = False) -> str:
 
     `is_brief` omits the word ``running`` or ``completed``.
     """
-    completed = service.completed
-    if 0 < service.desired == service.slots.get("completed"):  # A one-shot service has finished, like a job.
-        completed = service.desired
+    completed = _completed(service)
     if completed is not None:
         return f"{completed}/{service.desired}" + ("" if is_brief else " completed")
     text = f"{service.running}/{service.desired}" + ("" if is_brief else " running")
@@ -153,15 +164,15 @@ class PlainProgress(DeployProgress):
         waited_s = elapsed_s - self._started_s
         for service in services:
             description = _describe(service, transfers)
-            if service.error:
-                description = description.replace(f": {service.error}", "")
-            if waited_s < self._due_s(service, description):
+            if service.error and service.status not in _UNSUCCESSFUL:
+                description = f"{service.failing_task_name} failed"
+            if self._is_redundant(service) or waited_s < self._due_s(service, description):
                 continue
             if service.failing_task:
                 self._failures.add((service.name, service.error))
             self._shown[service.name] = _Line(service, description, waited_s)
             self._last_line_s = waited_s
-            parts = [_counts(service)]
+            parts = [] if _is_not_run_again(service) else [_counts(service)]
             if service.name in transfers or not _needs_no_description(service):
                 parts.append(description)
             if service.restarts:
@@ -172,6 +183,17 @@ class PlainProgress(DeployProgress):
     def notify(self, text: str) -> None:
         """Prints a notice with a timestamp."""
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
+
+    def _is_redundant(self, service: ServiceProgress) -> bool:
+        """Returns whether another part of the command's output says what a line about this service would say."""
+        if service.status is ServiceConvergence.WORKING:
+            # All its tasks have completed, so the line with its result is about to follow.
+            return not service.reason and _completed(service) == service.desired
+        if not self._stack:
+            return False
+        if service.name in self._shown:
+            return service.status is ServiceConvergence.ROLLED_BACK  # The final error says so.
+        return _is_not_run_again(service)  # The list of changes has said so.
 
     def _due_s(self, service: ServiceProgress, description: str) -> float:
         """Returns when a service's current state should be logged, in seconds since the wait began.
@@ -186,11 +208,12 @@ class PlainProgress(DeployProgress):
         is_new_failure = service.failing_task and (service.name, service.error) not in self._failures
         if last is None:
             return 0 if is_result or is_new_failure else FIRST_LINE_S
-        stays_paused = service.status is last.service.status is ServiceConvergence.PAUSED
+        has_stopped = service.status in (ServiceConvergence.PAUSED, ServiceConvergence.ROLLING_BACK)
+        is_same_failure = has_stopped and service.status is last.service.status
         if (is_new_failure and not is_result) or (is_result and service.status is not last.service.status):
             return 0
         has_changed = description != last.description or _counts(service) != _counts(last.service)
-        if has_changed and not stays_paused:
+        if has_changed and not is_same_failure:
             return next_line_s(last.at_s)
         return math.inf if is_converged else self._last_line_s + HEARTBEAT_INTERVAL_S
 

@@ -75,4 +75,5 @@ def mixed_stack_lines(deployment: orch.Deployment, revisions: Mapping[str, orch.
 def rollback_advice(deployment: orch.Deployment) -> str:
     """Returns a sentence with the command that rolls a stack back to its last successful release."""
     number = deployment.last_successful_release
-    return f"To return the whole stack to release {number}: orch stack rollback {deployment.name} --to {number}"
+    hint = "" if deployment.is_atomic else ", as --atomic would"
+    return f"To return the whole stack to release {number}{hint}: orch stack rollback {deployment.name} --to {number}"

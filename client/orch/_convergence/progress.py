@@ -91,6 +91,8 @@ class ServiceProgress:
     #: How many replicas of the latest revision are ``pending``, ``starting``, ``healthy``, ``restarting``,
     #: ``crash-looping``, ``failed``, ``completed`` or ``unreachable``. It is empty for a job, and during a drain.
     slots: Mapping[str, int] = field(default_factory=dict, hash=False)
+    #: The name of `failing_task` without the stack's prefix, such as ``web.2``.
+    failing_task_name: str = ""
 
     @property
     def up_to_date(self) -> int:
@@ -142,6 +144,7 @@ def progress_of(status: ServiceStatus) -> ServiceProgress:
         is_skipped=status.is_skipped,
         is_stopped=status.is_stopped,
         error=status.error,
+        failing_task_name=status.failing_task_name,
         phase=enum_word(RolloutPhase, status.phase) if status.HasField("phase") else "",
         slots=dict(status.slots),
     )

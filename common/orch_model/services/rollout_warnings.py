@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from orch_model.services.readiness import describe_ports
 from orch_model.services.releases import describe_figures
+from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_proto.objects_pb2 import Service, Task
 from orch_support.units import format_duration_ms
 
@@ -34,6 +35,10 @@ def rollout_warnings(service: Service, tasks: Sequence[Task], since_unix_ms: int
             "check the port and that it binds to 0.0.0.0, or set x-orch.listen_timeout (0 turns the wait off)"
         )
     ended = (task for task in tasks if task.status.timestamp_unix_ms >= since_unix_ms)
+    if service.HasField("previous") and not can_roll_back(service):
+        # The previous revision was rolled back or never worked. Its tasks may have been waiting for requests that hung,
+        # which says nothing about how they handle signals.
+        ended = (task for task in ended if not belongs_to(task, service.previous))
     if killed := next((task for task in ended if task.status.outlasted_grace_period), None):
         yield f"{name} had to be killed, because it did not exit after its stop signal: {_stop_advice(killed)}"
 

@@ -184,9 +184,12 @@ class _Check:
             return [self._problem(service_wording.reconcile_error(self.service))]
         if self.service.pending_delete or self.service.rollout.is_skipped or is_stopped(self.service):
             return []
+        given_up = self._given_up()
+        if given_up and self._is_paused_migration():
+            return [self._problem(service_wording.failed_migration(self._snapshot, self.service, given_up))]
         by_topic: dict[str, Finding] = {}
         for finding in (
-            self._given_up(),
+            given_up,
             *map(self._check_slot, self._suspects()),
             self._memory_kills(),
             self._unhealthy(),
@@ -297,6 +300,17 @@ class _Check:
             return None
         last = max(failed, key=lambda task: task.status.timestamp_unix_ms, default=None)
         return service_wording.given_up(self._snapshot, self.service, last, summary) if last else None
+
+    def _is_paused_migration(self) -> bool:
+        """Returns whether the service's update is paused, and another service of its stack needs it to complete."""
+        service = self.service
+        if not service.stack_id or not has_paused_update(service) or was_rolled_back(service):
+            return False
+        return any(
+            each.service == self.name and each.condition == types.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+            for other in self._snapshot.services.values()
+            for each in other.spec.depends_on
+        )
 
     def _memory_kills(self) -> Finding | None:
         """Returns a finding if the service's tasks have been OOM-killed repeatedly of late, or else None.

@@ -160,6 +160,22 @@ def given_up(snapshot: Snapshot, service: Service, task: Task, summary: str) -> 
     )
 
 
+def failed_migration(snapshot: Snapshot, service: Service, failed: Finding) -> Finding:
+    """Returns the `given_up` finding of a migration, with advice for the whole release that waits for it.
+
+    Restarting or resuming would repeat the failure, and rolling back only the migration would leave the rest waiting.
+    """
+    if not can_roll_back(service):
+        return replace(failed, advice="Fix the cause and deploy again.")
+    stack = snapshot.stack_name(service)
+    return replace(
+        failed,
+        advice="Fix the cause and deploy again, or roll back the whole stack.",
+        command=f"orch stack rollback {stack}",
+        repair=Repair(RepairKind.ROLL_BACK_STACK, stack),
+    )
+
+
 # ---- tasks that lack a node ----------------------------------------------------------------------
 
 

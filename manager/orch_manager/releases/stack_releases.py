@@ -105,13 +105,23 @@ def choose_release(
         return restore(release)
     if is_rolled_back(stack):
         why = f"it has been rolled back to release {current.restored_release} already"
-        raise FailedPrecondition(what, why, f"choose a release from `{history}`, and name it with --to")
+        raise FailedPrecondition(what, why, _choice_advice(stack, restore))
     if (target := default_target(reader, stack, restore)) is None:
         raise FailedPrecondition(what, "it has no earlier successful release", f"`{history}` lists the releases")
     if target.is_undone:
         why = f"release {target.number} has been rolled back before"
-        raise FailedPrecondition(what, why, f"choose a release from `{history}`, and name it with --to")
+        raise FailedPrecondition(what, why, _choice_advice(stack, restore))
     return target
+
+
+def _choice_advice(stack: Stack, restore: Restore) -> str:
+    """Returns the advice to name a release. It suggests the newest that worked, was not undone, and differs."""
+    history = f"orch stack history {stack.annotations.name}"
+    present = _without_renewals(stack.current)
+    for release in _proven(stack.history, stack.current):
+        if not release.is_undone and not has_same_services(_without_renewals(restore(release)), present):
+            return f"to go further back, add `--to {release.number}`, or choose another release from `{history}`"
+    return f"choose a release from `{history}`, and name it with --to"
 
 
 def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> StackRelease | None:

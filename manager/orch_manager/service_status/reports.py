@@ -16,6 +16,7 @@ from orch_manager.service_status.states import (
     UNPLACED,
     WORKING,
 )
+from orch_manager.service_status.task_progress import short_name
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
@@ -200,7 +201,9 @@ def _add_details(status: ServiceStatus, service: Service, tasks: Sequence[Task])
     """Adds what does not depend on the goal: the rollout's phase, the failed task's error and the awaited images."""
     status.phase = service.rollout.phase
     if status.failing_task_id:
-        status.error = next((task.status.error for task in tasks if task.id == status.failing_task_id), "")
+        if failed := next((task for task in tasks if task.id == status.failing_task_id), None):
+            status.error = failed.status.error
+            status.failing_task_name = short_name(failed)
     elif status.state == WORKING:
         preparing = {
             task.node_id: task for task in tasks if task.status.state == TASK_STATE_PREPARING and is_live(task)

@@ -12,6 +12,7 @@ from orch_manager.api.stacks.rollback import diff
 from orch_manager.relay.images_in_use import images_in_use
 from orch_model.enums import enum_word
 from orch_model.labels import is_obsolete
+from orch_model.services.rollout_warnings import rollout_warnings
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_REPLACE,
@@ -19,7 +20,7 @@ from orch_proto.control_pb2 import (
     DiffStackRequest,
 )
 from orch_proto.dispatcher_pb2 import ImageNames, WantedImagesRequest
-from orch_proto.objects_pb2 import RolloutPhase, Secret, Service, Stack
+from orch_proto.objects_pb2 import RolloutPhase, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
@@ -109,6 +110,40 @@ def test_a_half_new_stack_returns_with_its_secrets() -> None:
             with pytest.raises(FailedPrecondition, match="it has been rolled back to release 1 already"):
                 await roll_back(cluster)
             assert phases(cluster) == ["succeeded", "rolled_back", "succeeded"]
+
+    run(scenario())
+
+
+def test_the_refusal_of_a_second_rollback_suggests_an_earlier_release() -> None:
+    """It skips the release that was undone, and the one that runs again."""
+
+    async def scenario() -> None:
+        async with deployed(*(with_worker(shop(), version) for version in "123")) as cluster:
+            await roll_back(cluster)
+            with pytest.raises(FailedPrecondition, match="add `--to 1`"):
+                await roll_back(cluster)
+            await roll_back(cluster, 1)
+            with pytest.raises(FailedPrecondition, match="name it with --to"):
+                await roll_back(cluster)
+
+    run(scenario())
+
+
+def test_killed_tasks_of_a_rolled_back_revision_cause_no_warning() -> None:
+    """They may have waited for requests that hung. An ordinary update does warn about the tasks that it replaces."""
+
+    def warnings(service: Service) -> list[str]:
+        killed = Task(spec_version=service.previous.spec_version, status={"outlasted_grace_period": True})
+        return list(rollout_warnings(service, [killed], 0))
+
+    async def scenario() -> None:
+        async with deployed(shop(), shop(V2)) as cluster:
+            assert "had to be killed" in warnings(cluster.web)[0]
+            await roll_back(cluster)
+            assert not warnings(cluster.web)
+            cluster.behaviour.broken_env = "V=2"
+            await cluster.deploy(shop(V2 + ROLL_BACK))
+            assert not warnings(cluster.web)
 
     run(scenario())
 

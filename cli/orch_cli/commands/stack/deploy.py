@@ -185,8 +185,9 @@ async def _after_failure(
         return status
     rollback = await cluster.stacks.atomic_rollback(deployment) if deployment.is_atomic else None
     if rollback:
+        result = f"failed to deploy, and is back at release {rollback.restored_release}"
+        failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments, result)
         # If the rollback also fails, the stack is left broken, so scripts get a different exit status.
-        failed = await _roll_back(cluster, rollback, Waiter(arguments), arguments)
         return EXIT_ERROR if failed else EXIT_ROLLED_BACK
     for line in mixed_stack_lines(deployment, await cluster.stacks.service_revisions(deployment)):
         note(line)
@@ -209,25 +210,32 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
             run_jobs=arguments.run_jobs,
             confirm=confirm,
         )
-        status = await _roll_back(cluster, deployment, waiter, arguments)
+        status = await _roll_back(cluster, deployment, waiter, arguments, "converged")
         if status != EXIT_OK:
             return status
         return await waiter.wait_for_routes(cluster, deployment.name)
 
 
 async def _roll_back(
-    cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace
+    cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace, result: str
 ) -> int:
     print(f"Rolling stack {deployment.name} back to release {deployment.restored_release}", flush=True)
-    return await _follow(cluster, deployment, waiter, arguments, prune=True)
+    return await _follow(cluster, deployment, waiter, arguments, prune=True, result=result)
 
 
 async def _follow(
-    cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace, *, prune: bool
+    cluster: orch.Client,
+    deployment: orch.Deployment,
+    waiter: Waiter,
+    arguments: argparse.Namespace,
+    *,
+    prune: bool,
+    result: str = "converged",
 ) -> int:
     """Prints a deploy's changes, waits for the stack to converge, and prints the result.
 
-    Returns the exit status. With ``--detach``, it does not wait.
+    Returns the exit status. With ``--detach``, it does not wait. `result` is what the last line says about the stack if
+    it converges.
     """
     name = deployment.name
     warn(*deployment.warnings)
@@ -241,7 +249,7 @@ async def _follow(
         note(f"\nno longer waiting; the deploy continues: follow it with `orch stack ps {name}`")
         return EXIT_OK
     if not arguments.quiet:
-        _print_summary(progress, deployment, waiter.elapsed_s)
+        _print_summary(progress, deployment, waiter.elapsed_s, result)
     await print_details(cluster, progress)
     if progress.outcome is not orch.Outcome.CONVERGED:
         _explain(progress, deployment, waiter.timeout_s)
@@ -268,7 +276,7 @@ def _summarised(
     """Selects the services for a deploy's summary: (those in the table, those whose ports are printed).
 
     A terminal shows all services. Other output, such as a CI log, shows only the services that changed or did not
-    converge, and its table also omits those that converged without restarts.
+    converge, and its table also omits those that converged without restarts or were not run again.
     """
     if sys.stdout.isatty():
         return progress.services, progress.services
@@ -276,10 +284,11 @@ def _summarised(
     changed = {change.name for change in changes if change.change != CHANGE_KIND_NONE}
     converged = orch.ServiceConvergence.CONVERGED
     news = [each for each in progress.services if each.name in changed or each.status is not converged]
-    return [each for each in news if each.restarts or each.state != converged.value], news
+    unusual = (each for each in news if each.restarts or each.state != converged.value)
+    return [each for each in unusual if not each.is_skipped], news
 
 
-def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed_s: float) -> None:
+def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed_s: float, result: str) -> None:
     stack = deployment.name
     in_table, with_ports = _summarised(progress, deployment)
     rows = [
@@ -293,7 +302,8 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
         ]
         for service in in_table
     ]
-    if rows:
+    # After a failure, the error describes each service that has not converged.
+    if rows and progress.outcome is orch.Outcome.CONVERGED:
         print("\n".join(table_lines(["SERVICE", "DESIRED", "RUNNING", "UP-TO-DATE", "RESTARTS", "STATE"], rows)))
     for service in with_ports:
         for line in publishing_lines(service.name.removeprefix(f"{stack}_"), service.endpoint):
@@ -304,7 +314,7 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
     if progress.services and all(service.is_stopped for service in progress.services):
         done = "stored"
     elif progress.outcome is orch.Outcome.CONVERGED:
-        done = "reached its canary" if progress.awaiting_promotion else "converged"
+        done = "reached its canary" if progress.awaiting_promotion else result
     else:
         done = "not converged"
     print(f"Stack {stack} {done} after {format_elapsed(elapsed_s)}")

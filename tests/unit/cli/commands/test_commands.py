@@ -74,6 +74,7 @@ def test_a_deploy_that_takes_too_long_has_status_2(tmp_path: Path) -> None:
         if "db.1 failed" in result.err:
             break
     assert result.err.count("db.1 failed: task: non-zero exit (3)") == 1
+    assert "running, db.1 failed (" in result.err, "the progress line names the task"
     assert "out of cheese" in result.err
     assert "orch stack ps shop" in result.err
 
@@ -102,6 +103,7 @@ def test_a_rolled_back_update_has_status_3(tmp_path: Path) -> None:
     result = run(tmp_path, FakeControl(on_apply=rolled_back), "deploy", "FILE", "--timeout", "20s")
     assert result.status == 3
     assert "rolled back: 1 of 1 slots failed" in result.err
+    assert "UP-TO-DATE" not in result.out
 
 
 def test_manager_error_includes_reason_and_advice(tmp_path: Path) -> None:
@@ -307,7 +309,7 @@ def test_a_rollback_is_advised_only_if_it_would_change_something(
     fake = RollsItselfBack(on_apply=all_run)
     fake.left = left
     result = run(tmp_path, fake, "deploy", "FILE")
-    assert (result.status, "orch stack rollback" in result.err) == (3, bool(left))
+    assert (result.status, "as --atomic would: orch stack rollback" in result.err) == (3, bool(left))
 
 
 def test_service_commands_read_the_default_monitor(monkeypatch: pytest.MonkeyPatch) -> None:

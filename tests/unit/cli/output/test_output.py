@@ -189,10 +189,39 @@ def test_plain_progress_leaves_errors_to_the_end_of_the_command() -> None:
     for slot in (1, 2, 3):
         reason = f"web.{slot} failed: exit 3"
         service = ServiceProgress("shop_web", 3, 0, 0, ServiceConvergence.WORKING, reason, f"t{slot}", error="exit 3")
-        plain.update([service], slot)
+        plain.update([replace(service, failing_task_name=f"web.{slot}")], slot)
     plain.update([replace(service, status=ServiceConvergence.FAILED)], 4)
     lines = [line[9:].partition(" (")[0] for line in stream.getvalue().splitlines()]
     assert lines == ["web 0/3 running, web.1 failed", "web 0/3 running, failed"]
+
+
+def logged(*states: ServiceProgress) -> list[str]:
+    """Returns the lines of a deploy's plain progress, without times, if each state lasts for 15 seconds."""
+    stream = io.StringIO()
+    plain = PlainProgress("shop", stream)
+    plain.update([], 0)
+    for index, state in enumerate(states):
+        for second in range(15):
+            plain.update([state], 15 * index + second)
+    return [line[9:].rpartition(" (")[0] for line in stream.getvalue().splitlines()]
+
+
+def test_plain_progress_mentions_a_rollback_once() -> None:
+    """The command's final message has the reason and the result."""
+    back = ServiceProgress("shop_web", 2, 2, 0, ServiceConvergence.ROLLING_BACK, "rolled back: 5 requests failed")
+    done = replace(back, status=ServiceConvergence.ROLLED_BACK)
+    assert logged(back, replace(back, running=4), done) == ["web 2/2 running, rolling back"]
+
+
+def test_plain_progress_has_only_the_result_of_a_migration() -> None:
+    """A migration that a rollback does not run again gets a line only if the rollback had to wait for it."""
+    working, converged = ServiceConvergence.WORKING, ServiceConvergence.CONVERGED
+    finished = ServiceProgress("shop_migrate", 1, 0, 0, working, slots={"completed": 1})
+    assert logged(finished, replace(finished, status=converged)) == ["migrate 1/1 completed"]
+    skipped = ServiceProgress("shop_migrate", 0, 0, 0, converged, is_skipped=True)
+    assert not logged(skipped)
+    waiting = ServiceProgress("shop_migrate", 0, 1, 0, ServiceConvergence.WAITING, "waits")
+    assert logged(waiting, skipped)[1:] == ["migrate completed earlier"]
 
 
 @pytest.mark.parametrize("display", [PlainProgress, JsonProgress])

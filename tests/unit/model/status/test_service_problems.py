@@ -190,6 +190,21 @@ def test_a_paused_update_is_offered_a_rollback_only_after_a_failure() -> None:
     assert (only(snapshot).repair, only(snapshot).command) == (None, "orch rollout resume web")
 
 
+def test_a_failed_migration_has_one_advice_for_the_whole_stack() -> None:
+    """Its paused update is not a second problem, whose advice would leave the other services waiting."""
+    snapshot = with_waiting_api(restarting())
+    del snapshot.tasks["t4"]
+    migration = snapshot.services["s"]
+    migration.spec.task.restart.condition = types.RESTART_CONDITION_NONE
+    snapshot.tasks["t2"].spec.restart.condition = types.RESTART_CONDITION_NONE
+    migration.previous.phase = objects.ROLLOUT_PHASE_SUCCEEDED
+    set_update_state(migration, types.UPDATE_STATE_PAUSED)
+    snapshot.services["api"].spec.depends_on[0].condition = types.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+    problems = by_key(snapshot)
+    assert problems.keys() == {"service/web/failed", "service/api/dependency"}
+    assert problems["service/web/failed"].command == "orch stack rollback shop"
+
+
 def test_every_service_in_a_chain_of_dependencies_is_reported() -> None:
     """A service that waits for a waiting service points to the crash at the start of the chain."""
     snapshot = with_waiting_api(restarting())
