@@ -31,10 +31,13 @@ from orch_model.services.revisions import belongs_to, has_fallback
 from orch_model.services.rollout_status import needs_error_rate_analysis
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_FAILING_REQUESTS, NODE_STATE_DOWN, RequestFigures, Service, Task
+from orch_proto.types_pb2 import FAILURE_ACTION_CONTINUE
 
 _MARGIN: Final = defaults.ANALYSIS_MARGIN_PERCENT / 100
 _UNANSWERED_MARGIN: Final = defaults.ANALYSIS_UNANSWERED_MARGIN_PERCENT / 100
 _RECENT_S: Final = defaults.ANALYSIS_RECENT_MS / 1000
+#: A report says something about a new task only if the task had been serving for this long.
+_FIRST_REQUEST_MS: Final = 1000
 #: A difference between two revisions counts if the probability that it arises by chance is below this.
 _CHANCE: Final = 0.01
 #: The width of a confidence interval in standard deviations, which corresponds to `_CHANCE`.
@@ -58,6 +61,9 @@ class Comparison:
         if not self.stable.requests:
             return None
         whole, recent = self._tallies(self.new.overdue)
+        if whole.unanswered >= defaults.ANALYSIS_QUIET_FAILURES - 1:
+            # Once requests have gone unanswered, there is no need to wait for the next clients to give up as well.
+            whole, recent = self._tallies(self.new.waiting)
         for new in (whole, recent):
             has_errors = _is_clearly_higher(new.errors, new, self.stable.errors, self.stable, _MARGIN)
             hangs = _is_clearly_higher(new.failed, new, self.stable.failed, self.stable, _UNANSWERED_MARGIN)
@@ -65,18 +71,15 @@ class Comparison:
                 return self._figures(new)
         # A quiet site has too few requests for those statistics. There it is enough that the new revision has never
         # worked, and that the stable revision would hardly have failed so many requests in a row.
-        if whole.unanswered >= defaults.ANALYSIS_QUIET_FAILURES - 1:
-            # Once requests have gone unanswered, there is no need to wait for the next client to give up as well.
-            whole, _ = self._tallies(self.new.waiting)
         has_never_worked = not whole.good and whole.failed >= defaults.ANALYSIS_QUIET_FAILURES and _mostly_fails(whole)
-        if has_never_worked and self.stable.failed_share**whole.failed < _CHANCE:
+        if has_never_worked and self._has_warmed_up() and self.stable.failed_share**whole.failed < _CHANCE:
             return self._figures(whole)
         return None
 
     def is_undecided(self) -> bool:
-        """Returns whether it is worth waiting for more requests, because few of them have got a good answer so far."""
+        """Returns whether it is worth waiting for more requests, because the new revision looks worse so far."""
         new, _ = self._tallies(self.new.waiting)
-        return self.stable.requests > 0 and new.failed > new.good and self._looks_worse(new)
+        return self.stable.requests > 0 and self._looks_worse(new)
 
     def doubt(self) -> RequestFigures | None:
         """Returns the figures to warn about if the rollout succeeds now, or None if they look fine."""
@@ -100,10 +103,14 @@ class Comparison:
         unanswered = Tally(requests=count, unanswered=count)
         return whole + unanswered, recent + unanswered
 
+    def _has_warmed_up(self) -> bool:
+        """Returns whether the new revision has had time to start. Many servers answer 503 for their first seconds."""
+        return self.now_s >= self.new.periods[0].began_s + defaults.ANALYSIS_WARM_UP_MS / 1000
+
     def _looks_worse(self, new: Tally) -> bool:
         """Returns whether the new revision has failed a larger share of its requests, even if only by chance."""
         has_more_errors = new.error_share > self.stable.error_share + _MARGIN
-        return has_more_errors or new.failed_share > self.stable.failed_share + _UNANSWERED_MARGIN
+        return has_more_errors or new.failed_share > self.stable.failed_share + _UNANSWERED_MARGIN / 2
 
     def _figures(self, new: Tally) -> RequestFigures:
         return RequestFigures(
@@ -155,8 +162,18 @@ class _Count:
     stable_before: Tally
     #: The monotonic time since which the update has been complete, except for the analysis of its requests.
     ended_s: float = math.inf
+    #: The monotonic time since which the requests have left the update undecided without a break.
+    undecided_s: float = math.inf
     #: When the old service's routes passed to the new service, in Unix milliseconds, or 0.
     passed_ms: int = 0
+
+    def awaits_decision(self, comparison: Comparison) -> bool:
+        """Returns whether the update is undecided, and has not been for so long that it must go on regardless."""
+        if not comparison.is_undecided():
+            self.undecided_s = math.inf
+            return False
+        self.undecided_s = min(self.undecided_s, comparison.now_s)
+        return comparison.now_s < self.undecided_s + defaults.ANALYSIS_UNDECIDED_MS / 1000
 
 
 class ErrorRateAnalyzer:
@@ -214,6 +231,27 @@ class ErrorRateAnalyzer:
                 attempt(service, self._evaluate, transaction, service)
         return min(filter(None, self._promotions_ms.values()), default=None)
 
+    def first_batch_age_ms(self, reader: StoreReader, service: Service) -> int:
+        """Returns how long a new task must have served before its requests allow the update to go on.
+
+        The stable tasks stay until then, so a revision that does not answer replaces none of them. The result is 0 as
+        soon as the new revision has answered well, and for a service without traffic.
+        """
+        can_stop = service.spec.update.failure_action != FAILURE_ACTION_CONTINUE and not has_canary(service)
+        if service.id not in self._counts or not can_stop or not self._has_traffic(reader, service):
+            return 0
+        reported_s = self._reported_until_s(reader)
+        comparison = self._compare(reader, service)
+        has_failed = comparison.failure() is not None
+        if has_failed and not fails_requests(service):
+            self._dirty.add(service.id)  # The warm-up has ended, and no further report need come.
+        if has_failed or self._counts[service.id].awaits_decision(comparison):
+            return defaults.ANALYSIS_UNDECIDED_MS
+        if (comparison.new.total - comparison.new_before).good:
+            return 0
+        unreported_ms = (comparison.now_s - reported_s) * 1000 + _FIRST_REQUEST_MS
+        return round(min(unreported_ms, defaults.ANALYSIS_REPORT_PERIODS * self._period_ms()))
+
     def awaits_reports(self, transaction: Transaction, service: Service) -> bool:
         """Returns whether an update that is otherwise complete must wait for more reports about its requests.
 
@@ -222,9 +260,7 @@ class ErrorRateAnalyzer:
         """
         if service.id not in self._counts or fails_requests(service):
             return False
-        # This is read before the answers, because another thread adds reports.
-        nodes = (node for node in ingress_nodes(transaction) if node.status.state != NODE_STATE_DOWN)
-        reported_s = self._traffic.reported_until_s(nodes)
+        reported_s = self._reported_until_s(transaction)
         comparison = self._compare(transaction, service)
         count = self._counts[service.id]
         count.ended_s = min(count.ended_s, comparison.now_s)
@@ -235,7 +271,7 @@ class ErrorRateAnalyzer:
         if comparison.failure() is not None:
             self._dirty.add(service.id)
             return True
-        if comparison.is_undecided() and waited_ms < defaults.ANALYSIS_UNDECIDED_MS:
+        if count.awaits_decision(comparison) and waited_ms < defaults.ANALYSIS_UNDECIDED_MS:
             return True
         doubt = comparison.doubt()
         if doubt is None or service.rollout.evaluation.HasField("doubt"):
@@ -245,6 +281,14 @@ class ErrorRateAnalyzer:
             edited.rollout.evaluation.doubt.CopyFrom(doubt)
             transaction.stage(edited)
         return True
+
+    def _reported_until_s(self, reader: StoreReader) -> float:
+        """Returns the monotonic time up to which all ingress nodes that are up have reported their requests.
+
+        Call it before reading the answers, because another thread adds reports.
+        """
+        nodes = (node for node in ingress_nodes(reader) if node.status.state != NODE_STATE_DOWN)
+        return self._traffic.reported_until_s(nodes)
 
     def _has_traffic(self, reader: StoreReader, service: Service) -> bool:
         """Returns whether either of the compared revisions has had requests lately."""

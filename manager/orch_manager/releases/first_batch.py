@@ -2,7 +2,8 @@
 
 The first batch tests the new revision. Until one new replica has passed, no further batch begins and the stable
 revision keeps its slots, so a revision that crashes early does no harm. A replica passes as soon as its health check
-does. Without a health check, it must stay up for the monitor period. In a pod, the sidecars must pass too.
+does. Without a health check, it must stay up for the monitor period. In a pod, the sidecars must pass too. If the
+service's routes have traffic, the replica also waits for its first answers (see `error_rate_analysis`).
 
 A task on a dead node seems to stay up until the node is marked as down. The monitor period therefore counts only once
 the leader has heard from the task's node after the period has ended.
@@ -36,6 +37,8 @@ class Heartbeats:
     now_ms: int
     #: Returns how many seconds ago the leader last heard from the node with an ID.
     silence_s: Callable[[str], int]
+    #: Returns how long a new task must have served before the nodes' traffic reports let it pass, in milliseconds.
+    first_batch_age_ms: Callable[[], int] = lambda: 0
 
     def last_heard_ms(self, node_id: str) -> int:
         """Returns when the leader last heard from a node, in Unix milliseconds and to within a second."""
@@ -122,6 +125,8 @@ def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> 
         return 0
     if task.status.state != RUNNING:  # a sidecar that has crashed or is starting, beside a main task that runs
         return task.status.timestamp_unix_ms + monitor_ms(effective_config(service))
+    if heartbeats.now_ms < task.running_since_unix_ms + heartbeats.first_batch_age_ms():
+        return heartbeats.now_ms + HEARTBEAT_CHECK_MS
     if task.status.health.state == HEALTH_STATE_HEALTHY:
         return 0
     period_ms = monitor_ms(effective_config(service))

@@ -133,6 +133,7 @@ class LeaderServices:
                 leader_for_ms,
                 ids=self._ids,
                 awaits_reports=requests.awaits_reports,
+                first_batch_age_ms=requests.first_batch_age_ms,
                 silence_s=lambda node_id: self._registry.liveness.silence_s(node_id, self._clock.monotonic_s()),
             ),
             RouteAndPortMover(leader_for_ms),

@@ -108,6 +108,13 @@ ANALYSIS_QUIET_FAILURES: Final = _group.add(
     "default",
     "a quiet site gets few requests during a rollout",
 )
+ANALYSIS_WARM_UP_MS: Final = _group.add(
+    "time from a new revision's first requests until those few failures fail it",
+    8_000,
+    "ms",
+    "default",
+    "many servers answer 503 while they start",
+)
 ANALYSIS_UNDECIDED_MS: Final = _group.add(
     "longest extension of the monitor period while the requests leave a rollout undecided",
     30_000,

@@ -226,6 +226,21 @@ def test_a_release_that_hangs_is_rolled_back(case: str) -> None:
     simulate(scenario, ROUTE + ROLL_BACK + ONE_REPLICA + "update {order: UPDATE_ORDER_STOP_FIRST}", requests=2)
 
 
+@pytest.mark.parametrize("program", ["hangs", "bad"])
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_the_stable_tasks_stay_until_the_first_new_task_has_answered(program: str, replicas: int) -> None:
+    """A release that never answers well therefore replaces no task, and its rollback has nothing to start."""
+
+    async def scenario(site: Site) -> None:
+        stable = {task.id for task in web_tasks(site.cluster) if task_states.is_serving(task)}
+        await site.release(program, 30)
+        assert (site.serving, site.phase) == ({"old": replicas}, objects.ROLLOUT_PHASE_ROLLED_BACK)
+        assert {task.id for task in web_tasks(site.cluster) if task_states.is_serving(task)} == stable
+
+    size = f"mode {{replicated {{replicas: {replicas}}}}} update {{monitor_ms: 1000}}"
+    simulate(scenario, ROUTE + ROLL_BACK + START_FIRST + size, requests=1)
+
+
 @pytest.mark.parametrize("case", ["same leader", "new leader"])
 def test_long_polls_neither_fail_nor_delay_a_release(case: str) -> None:
     """They are the only requests that the new revision gets."""

@@ -148,8 +148,10 @@ class ServiceContext:
     most_created: int = sys.maxsize
     #: Takes a node ID, and returns the number of seconds since that node's last heartbeat.
     silence_s: Callable[[str], int] = lambda _node_id: 0
+    #: See `Heartbeats.first_batch_age_ms`.
+    first_batch_age_ms: Callable[[], int] = lambda: 0
 
     @property
     def heartbeats(self) -> Heartbeats:
         """The time of each node's last heartbeat."""
-        return Heartbeats(self.now_ms, self.silence_s)
+        return Heartbeats(self.now_ms, self.silence_s, self.first_batch_age_ms)

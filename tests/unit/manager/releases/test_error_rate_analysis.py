@@ -16,6 +16,8 @@ from orch_manager.state.request_counts import AnswerHistory, Tally
 #: is waiting too.
 Period = tuple[str, str]
 BEFORE = [("", "100 good")] * 50
+#: Enough time for a new revision to warm up.
+PAUSE = [("", "")] * 2
 POLLED = [("", "1 good 50 overdue"), ("", "500 good 50 overdue")]
 
 
@@ -57,7 +59,7 @@ CASES: dict[str, tuple[list[Period], str]] = {
     "it fails after a good hour": ([("10 good", "90 good")] * 720 + [("10 errors", "90 good")], "failed"),
     "the stable revision is long gone": (BEFORE + [("", "")] * 200 + [("20 errors", "")], "failed"),
     "the stable revision's last requests were cut": ([*BEFORE, ("", "2 errors"), ("50 errors", "")], "failed"),
-    "too few errors": ([*BEFORE, ("20 good 9 errors", "")], "doubt"),
+    "too few errors": ([*BEFORE, ("20 good 9 errors", "")], "undecided"),
     "too few requests": ([("19 good", "100 good")], "passed"),
     "nothing to compare with": ([("500 errors", "")], "doubt"),
     "both begin to fail": (BEFORE + [("90 errors", "10 errors")] * 3, "doubt"),
@@ -69,19 +71,25 @@ CASES: dict[str, tuple[list[Period], str]] = {
     "both have some errors": ([("90 good 10 errors", "90 good 10 errors")] * 9, "passed"),
     "slightly more errors": ([("9600 good 400 errors", "10000 good")], "well"),
     "it fixes the stable revision": ([("20 good", "100 errors")], "well"),
+    "it answers 503 while it warms up": ([*BEFORE, ("6 errors", ""), ("9 good", ""), *[("40 good", "")] * 3], "well"),
     # Quiet sites
-    "three requests all fail": ([("", "1 good"), ("3 errors", "")], "failed"),
+    "three requests all fail": ([("", "1 good"), ("3 errors", ""), *PAUSE], "failed"),
     "two requests both fail": ([("", "1 good"), ("2 errors", "")], "undecided"),
-    "three fail, as many did before": ([("", "6 good 4 errors"), ("3 errors", "")], "undecided"),
-    "six fail, as many did before": ([("", "6 good 4 errors"), ("6 errors", "")], "failed"),
-    "a scanner's 404 is no good answer": ([("", "5 good"), ("3 errors 2 404", "")], "failed"),
+    "three fail, as many did before": ([("", "6 good 4 errors"), ("3 errors", ""), *PAUSE], "undecided"),
+    "six fail, as many did before": ([("", "6 good 4 errors"), ("6 errors", ""), *PAUSE], "failed"),
+    "a scanner's 404 is no good answer": ([("", "5 good"), ("3 errors 2 404", ""), *PAUSE], "failed"),
     "a scanner causes a few errors": ([("", "5 good"), ("3 errors 30 404", "")], "undecided"),
     "only scanners come": ([("100 404", "100 good")], "passed"),
     # Unanswered requests
-    "clients give up": ([*BEFORE, ("3 abandoned", "")], "failed"),
+    "clients give up": ([*BEFORE, ("3 abandoned", ""), *PAUSE], "failed"),
     "a client waits after giving up once": ([*BEFORE, ("1 abandoned 5 waiting", "")], "undecided"),
-    "a client waits after giving up twice": ([*BEFORE, ("2 abandoned 1 waiting", "")], "failed"),
+    "a client gives up twice": (
+        [*BEFORE, ("1 waiting", ""), *[("1 abandoned 1 waiting", "")] * 2],
+        "failed",
+    ),
     "one page hangs": ([*BEFORE, ("50 good 50 abandoned", "")], "failed"),
+    "pages begin to hang beside static files": ([*BEFORE, ("20 good 10 waiting", "")], "undecided"),
+    "pages keep hanging beside static files": ([*BEFORE, ("40 good 5 overdue 15 waiting", "")], "failed"),
     "clients have begun to wait": ([*BEFORE, ("9 waiting", "")], "undecided"),
     "a load test gets stuck": ([("", "5000 good 10 overdue")] * 9 + [("2 good 10 overdue", "")], "failed"),
     "the first answers are slow": ([*BEFORE, ("30 waiting", ""), ("60 good", "")], "well"),
@@ -90,9 +98,9 @@ CASES: dict[str, tuple[list[Period], str]] = {
     "both hang": ([*BEFORE, ("", "50 abandoned"), ("50 abandoned 50 overdue", "")], "doubt"),
     "long polls reconnect": ([*POLLED, ("50 overdue", "")], "passed"),
     "long polls beside pages": ([*POLLED, ("20 good 50 overdue", "")], "well"),
-    "pages hang beside long polls": ([*POLLED, ("5 abandoned 50 overdue", "")], "failed"),
+    "pages hang beside long polls": ([*POLLED, ("5 abandoned 50 overdue", ""), *PAUSE], "failed"),
     "long polls that clients end": ([("", "5 good 5 abandoned")] * 9 + [("5 good 5 abandoned", "")] * 9, "well"),
-    "a long poll outlasts the baseline": (BEFORE + [("", "1 overdue")] * 99 + [("3 errors", "")], "failed"),
+    "a long poll outlasts the baseline": (BEFORE + [("", "1 overdue")] * 99 + [("3 errors", ""), *PAUSE], "failed"),
 }
 
 
