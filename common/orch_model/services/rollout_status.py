@@ -226,7 +226,7 @@ def _tolerates(service: Service, failed: int, desired: int) -> bool:
 
     The update then succeeds despite those slots.
     """
-    if not update_state(service) or has_canary(service) or failed >= desired:
+    if is_job(service) or not update_state(service) or has_canary(service) or failed >= desired:
         return False
     if 0 < service.rollout.update.completed_at_unix_ms < service.rollout.evaluation.since_unix_ms:
         return False  # This evaluation is of a later change than the update, such as scaling.

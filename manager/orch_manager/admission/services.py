@@ -50,6 +50,7 @@ from orch_model.services.constraints import constraints_of, preference_problem, 
 from orch_model.services.modes import is_dormant, is_standalone, is_stopped, mention, start_command
 from orch_model.services.revisions import has_fallback
 from orch_model.services.secret_variables import data_problem, secret_references
+from orch_model.services.update_defaults import as_written
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Task
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
@@ -294,7 +295,8 @@ def _release_warnings(writes: Sequence[ServiceWrite], models: Sequence[Service |
 
 
 def _overlapping_volume(spec: ServiceSpec) -> str:
-    starts_first = UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order)
+    written = as_written(spec)  # An inferred order is dropped when the service gets a volume.
+    starts_first = UPDATE_ORDER_START_FIRST in (written.update.order, written.rollback.order)
     return written_volume(spec) if starts_first else ""
 
 

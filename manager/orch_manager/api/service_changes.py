@@ -18,6 +18,7 @@ from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.control_loops.orchestrator import job_schedules, jobs
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
+from orch_manager.releases.dependencies import keep_stalled_wait
 from orch_manager.releases.kept_access_rules import keep_access_rules, kept_access_rule_warnings
 from orch_manager.releases.migrations import running_migrations, wait_for_migrations
 from orch_manager.releases.pod_revisions import Member, number_pods, rollbacks_of_mates
@@ -108,17 +109,18 @@ def write_spec(
         warnings.append(f"{name_of(service)} is {NOT_RUN}")
     membership.assign(transaction, edited, what)
     check_quotas(transaction, written, what)
-    is_restart = spec.task.force_update > service.spec.task.force_update and not rollback
-    if is_restart and is_scheduled(edited) and not is_suspended(edited):
-        job_schedules.start_run(edited, now_ms, "the job was restarted")
-    if not is_restart:  # A restart is a request to replace the running tasks.
+    keep_stalled_wait(edited, service)
+    found = []
+    if spec.task.force_update > service.spec.task.force_update and not rollback:
+        found += _note_restart(transaction, service, edited, now_ms)
+    else:
         wait_for_migrations(
             transaction, edited, running_migrations(transaction, [service]), now_ms, is_rollback=rollback
         )
     about_access += declare_access_rules(transaction, written, [] if rollback else [name_of(edited)], what)
-    found = about_access + data_warnings(transaction, written)
+    found += about_access + data_warnings(transaction, written)
     for each in written:
-        if rollback and not is_job(service):
+        if rollback and not is_scheduled(each):
             note_requested_rollback(each, now_ms)
         transaction.update(each)
     for sidecar in given_up:
@@ -127,6 +129,18 @@ def write_spec(
         update_tasks(transaction, edited)
     # For an update, `prepare_service` has already returned the warnings from admission.
     return edited, warnings + found if rollback else found
+
+
+def _note_restart(transaction: Transaction, service: Service, edited: Service, now_ms: int) -> list[str]:
+    """Starts a run in `edited` if it is a scheduled job, and returns a warning if the restart stops a migration.
+
+    A restart does not wait for a migration, because it is a request to replace the running tasks.
+    """
+    if is_scheduled(edited) and not is_suspended(edited):
+        job_schedules.start_run(edited, now_ms, "the job was restarted")
+    if running_migrations(transaction, [service]):
+        return [f"this restart stops the running migration {name_of(service)}, which may leave its work half done"]
+    return []
 
 
 def _keep_access_rules(transaction: Transaction, service: Service, restored: ServiceSpec) -> list[str]:

@@ -103,6 +103,8 @@ def _with_changed_container(container: Service, spec: ServiceSpec) -> Service:
 
 def _with_changed_job(edited: Service, job: Service, now_ms: int) -> Service:
     """Starts a run of a changed job. A scheduled job only checks its dependencies, and runs when it is next due."""
+    if edited.revision != job.revision:
+        forget_update(edited)  # An earlier rollback says nothing about this revision.
     if not is_scheduled(edited):
         edited = with_new_run(edited, now_ms)
         edited.job_status.CopyFrom(JobStatus(iteration=job.job_status.iteration))
@@ -156,6 +158,8 @@ def _outdates_update_status(service: Service, new: ServiceSpec) -> bool:
     old = service.spec
     if new == old or has_unfinished_update(service) or is_waiting(service):
         return False
+    if service.rollout.is_skipped:
+        return False  # The record of a migration's rollback holds back its waiting dependants.
     if update_state(service) == UpdateState.UPDATE_STATE_COMPLETED and effects.changes(old, new).keys() == {
         "endpoint.routes"
     }:

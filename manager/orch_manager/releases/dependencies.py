@@ -240,6 +240,16 @@ def start_waiting(service: Service, now_ms: int, *, accepts_stable: bool = False
         set_wait(service, Wait(message=UNCHECKED, since_unix_ms=now_ms, accepts_stable=accepts_stable))
 
 
+def keep_stalled_wait(edited: Service, service: Service) -> None:
+    """Keeps a new revision waiting for a paused or rolled-back dependency after a change such as a restart or a label.
+
+    Such a change restarts the wait in `edited`, which would then ignore what has already happened to the dependency.
+    """
+    is_same_new_revision = edited.revision == service.revision and not is_stable(service)
+    if is_same_new_revision and is_waiting(edited) and service.rollout.wait.reason == WAIT_REASON_STOPPED_ROLLOUT:
+        edited.rollout.wait.since_unix_ms = service.rollout.wait.since_unix_ms
+
+
 def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
     """Returns a copy of a service that waits for `found`. If `found` is None, the wait ends and the rollout starts."""
     edited = copy_of(service)

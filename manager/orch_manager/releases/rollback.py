@@ -17,12 +17,12 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.network.published_ports import protocol_name
 from orch_model.services import effects
-from orch_model.services.modes import is_scheduled
+from orch_model.services.modes import is_job, is_scheduled
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import fails_requests
 from orch_model.services.revisions import can_roll_back, has_fallback
 from orch_model.services.rollout_status import start_evaluation
-from orch_model.services.rollouts import has_unfinished_update, set_wait, start_rollback
+from orch_model.services.rollouts import complete_update, has_unfinished_update, set_wait, start_rollback
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import FailedPrecondition
@@ -56,8 +56,13 @@ def rollback_spec(service: Service, what: str, *, force: bool) -> ServiceSpec:
 
 
 def note_requested_rollback(edited: Service, now_ms: int) -> None:
-    """Turns the rollout of an editable service into a rollback. The service must already have its `rollback_spec`."""
+    """Turns the rollout of an editable service into a rollback. The service must already have its `rollback_spec`.
+
+    A job has no rolling update, so its rollback completes at once. The record holds back the job's waiting dependants.
+    """
     start_rollback(edited, "rollback requested", now_ms)
+    if is_job(edited):
+        complete_update(edited, "rollback completed", now_ms)
 
 
 def note_restored_release(edited: Service, *, has_succeeded: bool) -> None:

@@ -28,7 +28,7 @@ from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_new_revision
 from orch_model.services.rollout_status import monitor_period_ms
 from orch_model.services.rollout_warnings import rollout_warnings
-from orch_model.services.rollouts import update_state
+from orch_model.services.rollouts import forget_update, update_state, was_rolled_back
 from orch_model.services.slot_health import is_live
 from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_MONITORING, ROLLOUT_PHASE_SUCCEEDED, Node, RolloutUpdate, Service, Task
@@ -108,8 +108,12 @@ class Goal:
     def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
         """Returns the service and tasks to evaluate, without the aspects that this goal does not wait for.
 
-        The base class hides only a rollback that had completed before the change began.
+        The base class hides only a rollback that had completed before the change began, and the rollback of a
+        job, because only a job's run says whether it works.
         """
+        if is_job(stored) and was_rolled_back(stored):
+            stored = copy.deepcopy(stored)
+            forget_update(stored)
         return self._without_old_rollback(stored), tasks
 
     def _without_old_rollback(self, service: Service) -> Service:

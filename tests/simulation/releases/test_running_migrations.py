@@ -15,10 +15,11 @@ from google.protobuf import text_format
 import orch
 from orch._convergence.wait import last_progress
 from orch_manager.state import task_states
-from orch_proto.control_pb2 import ApplyStackRequest, Spec, StackRollback
-from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED, Service, Stack, Task
+from orch_manager.state.objects import copy_spec
+from orch_proto.control_pb2 import ApplyStackRequest, Spec, StackRollback, UpdateRequest
+from orch_proto.objects_pb2 import ROLLOUT_PHASE_ROLLED_BACK, ROLLOUT_PHASE_SUCCEEDED, Service, Stack, Task
 from orch_proto.specs_pb2 import StackSpec
-from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, TaskState
+from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY, OBJECT_KIND_SERVICE, TaskState
 from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.cluster import service, stack
 from support.simulation.shop_harness import ROLL_BACK, VOLUME, Cluster, deployed, request, roll_back
@@ -182,9 +183,110 @@ def test_a_rollback_waits_for_a_running_migration(kind: str, how: str) -> None:
                 assert running(cluster) == ["migrate 1", "web 1"]
                 await end(cluster)
             assert not wait_message(cluster)
-            if how != "service":
+            assert running(cluster) == ["web 1"]
+            assert has_succeeded(cluster) == (how != "service")
+
+    run(scenario())
+
+
+@of_each_kind
+@pytest.mark.parametrize(
+    ("has_failed", "run_jobs", "way_out"), [(False, False, "rollback"), (True, False, "deploy"), (True, True, "update")]
+)
+def test_no_new_revision_starts_on_a_migration_that_was_rolled_back(
+    kind: str, way_out: str, *, has_failed: bool, run_jobs: bool
+) -> None:
+    """The dependant waits until the migration is deployed again, or until the whole stack is rolled back."""
+
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            if has_failed:
+                await end(cluster, state=task_states.FAILED)
+            await request(cluster, "shop_migrate", rollback=True, run_jobs=run_jobs)
+            if "migrate 2" in running(cluster):
+                await end(cluster, state=task_states.FAILED)
+            if run_jobs:
+                assert running(cluster) == ["migrate 1", "web 1"]
+                await end(cluster)
+            assert running(cluster) == ["web 1"]
+            assert wait_message(cluster, "web") == "waits for shop_migrate, whose update was rolled back"
+            assert cluster.store.all(Stack)[0].current.phase == ROLLOUT_PHASE_ROLLED_BACK
+
+            if way_out == "rollback":
+                await roll_back(cluster)
                 assert running(cluster) == ["web 1"]
+                assert not wait_message(cluster, "web")
                 assert has_succeeded(cluster)
+                return
+            if way_out == "deploy":
+                await cluster.deploy(release(2, kind))
+            else:
+                await request(cluster, "shop_migrate", spec=Spec(service=release(2, kind).services[1]))
+            assert running(cluster) == ["migrate 2", "web 1"]
+            await end(cluster)
+            assert running(cluster) == ["web 2"]
+
+    run(scenario())
+
+
+@of_each_kind
+@pytest.mark.parametrize("name", ["shop_migrate", "shop_web"])
+def test_a_new_label_does_not_end_the_wait_for_a_rolled_back_migration(kind: str, name: str) -> None:
+    """Nor does a restart of the dependant."""
+
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            await request(cluster, "shop_migrate", rollback=True)
+            await end(cluster, state=task_states.FAILED)
+            spec = copy_spec(cluster.store.find(Service, name=name)[0].spec)
+            spec.annotations.labels["team"] = "data"
+            await request(cluster, name, spec=Spec(service=spec))
+            await end(cluster)
+            assert running(cluster) == ["web 1"]
+            await request(cluster, "shop_web", restart=True)
+            assert running(cluster) == ["web 1"]
+
+    run(scenario())
+
+
+@of_each_kind
+@pytest.mark.parametrize("run_jobs", [False, True], ids=["skipped", "run again"])
+def test_the_client_follows_the_rollback_of_a_migration_to_its_end(kind: str, *, run_jobs: bool) -> None:
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            await end(cluster)
+            services = client(cluster).services
+            await services.rollback("shop_migrate", run_jobs=run_jobs)
+            if run_jobs and kind == JOB:
+                progress = await last_progress(services.wait("shop_migrate", timeout_s=60))
+                assert progress.outcome is orch.Outcome.TIMED_OUT
+            await asyncio.sleep(1)
+            await end(cluster)
+            progress = await last_progress(services.wait("shop_migrate", timeout_s=60))
+            assert progress.outcome in (orch.Outcome.CONVERGED, orch.Outcome.ROLLED_BACK)
+
+    run(scenario())
+
+
+@of_each_kind
+@pytest.mark.parametrize("how", ["restart", "forced update"])
+def test_a_restart_warns_that_it_stops_a_running_migration(kind: str, how: str) -> None:
+    async def restart(cluster: Cluster) -> str:
+        update = UpdateRequest(kind=OBJECT_KIND_SERVICE, id="shop_migrate", restart=how == "restart")
+        if not update.restart:
+            update.spec.service.CopyFrom(cluster.store.find(Service, name="shop_migrate")[0].spec)
+            update.spec.service.task.force_update += 1
+        _, warnings = await cluster.manager.control.objects.update(update)
+        await asyncio.sleep(15)
+        return "\n".join(warnings)
+
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            before = set(cluster.running())
+            assert "stops the running migration shop_migrate" in await restart(cluster)
+            assert len(before - set(cluster.running())) == 1
+            await end(cluster)
+            assert not await restart(cluster)
 
     run(scenario())
 

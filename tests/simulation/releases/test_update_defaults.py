@@ -16,7 +16,7 @@ from orch_manager.state.objects import copy_spec
 from orch_model.services.rollouts import was_rolled_back
 from orch_model.services.update_defaults import KEYS, as_written
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import CHANGE_KIND_NONE, ApplyStackRequest, ObjectChange
+from orch_proto.control_pb2 import CHANGE_KIND_NONE, ApplyStackRequest, ObjectChange, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from support.simulation.shop_harness import Cluster, History, deployed, edit, environment, roll_back
@@ -207,6 +207,21 @@ def test_an_update_of_one_service_keeps_the_defaults_while_they_are_safe() -> No
             assert settings(cluster) == SAFE
             await edit(cluster, add_volume)
             assert settings(cluster) == UNSET
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_written", [False, True], ids=["inferred", "written"])
+def test_a_new_volume_warns_of_start_first_only_if_that_order_stays(*, is_written: bool) -> None:
+    async def scenario() -> None:
+        web = written(update_config={"order": "start-first"}) if is_written else ROUTE
+        async with running(stack(web)) as cluster:
+            spec = copy_spec(cluster.web.spec)
+            spec.task.container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
+            update = UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id="shop_web", spec=Spec(service=spec))
+            _, warnings = await cluster.manager.control.objects.update(update)
+            assert (cluster.web.spec.update.order == START_FIRST) == is_written
+            assert any("has start-first" in warning for warning in warnings) == is_written
 
     run(scenario())
 
