@@ -1946,7 +1946,7 @@ class PortWait(_message.Message):
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def required_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The task fails if one of these `ports` is still closed after the timeout. Otherwise, it counts as ready then."""
+        """The task is overdue while one of these `ports` is closed after the timeout. Otherwise, it counts as ready then."""
 
     def __init__(
         self,

@@ -217,7 +217,7 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     FAILURE_REASON_POLICY: _FailureReason.ValueType  # 131
     """the node refuses one of the task's privileges"""
     FAILURE_REASON_NOT_LISTENING: _FailureReason.ValueType  # 1820
-    """one of PortWait.required_ports stayed closed"""
+    """overdue for one of PortWait.required_ports; the task stays in STARTING"""
 
 class FailureReason(_FailureReason, metaclass=_FailureReasonEnumTypeWrapper):
     """Why a task ended, for restart accounting and metrics."""
@@ -243,7 +243,7 @@ FAILURE_REASON_HOOK: FailureReason.ValueType  # 130
 FAILURE_REASON_POLICY: FailureReason.ValueType  # 131
 """the node refuses one of the task's privileges"""
 FAILURE_REASON_NOT_LISTENING: FailureReason.ValueType  # 1820
-"""one of PortWait.required_ports stayed closed"""
+"""overdue for one of PortWait.required_ports; the task stays in STARTING"""
 Global___FailureReason: _TypeAlias = FailureReason  # noqa: Y015
 
 class _HealthState:

@@ -435,13 +435,12 @@ class TaskController:
         return asyncio.get_running_loop().create_task(monitor.run(health, self._mark_healthy))
 
     async def _wait_for_ports(self) -> TaskFailure:
-        """Reports the task as RUNNING once it listens on its ports. Returns only if the task fails to do that."""
+        """Reports the task as RUNNING once it listens on its ports. Never returns, as a closed port ends no task."""
         # The sidecars start first, because one of them may be what listens.
         sidecars_run = asyncio.Event()
         self._mark_up(sidecars_run.set)
         await sidecars_run.wait()
-        if failure := await self._ports.wait_until_listening():
-            return failure
+        await self._ports.wait_until_listening()
         self._mark_running("started")
         return await asyncio.Future[TaskFailure]()
 

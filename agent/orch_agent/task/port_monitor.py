@@ -10,15 +10,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from orch_agent.errors import TaskFailure
 from orch_agent.task.context import TaskContext
 from orch_agent.task.health import next_look_in_s
 from orch_agent.task.status import StatusTracker
-from orch_model.services.readiness import describe_ports, has_own_ports, target_ports
+from orch_model.services.readiness import describe_ports, has_own_ports, overdue_error, target_ports
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
-from orch_support.units import format_duration_ms
 
 #: The range from which Linux picks a port for a program that asks for any (net.ipv4.ip_local_port_range). The next task
 #: of the service would get a different one.
@@ -53,37 +51,35 @@ class PortMonitor:
                 await self.scan()
             delay_s = min(next_look_in_s(self._tracker.age_s()), defaults.PORT_SCAN_MAX_MS / 1000)
 
-    async def wait_until_listening(self) -> TaskFailure | None:
-        """Waits until the task listens on the ports in its `port_wait`, or until the timeout.
+    async def wait_until_listening(self) -> None:
+        """Waits until the task listens on the ports in its `port_wait`, and keeps the closed ones in its status.
 
-        The ports that are still closed are kept in the task's status.
-
-        Returns:
-            The failure that ends the task if a required port is still closed, and otherwise None.
+        After the timeout, only the required ports are awaited, and the task is reported as overdue. It is not stopped,
+        because it may be upgrading its data. The leader decides what becomes of it.
         """
-        wait = self._task().port_wait
         tracker = self._tracker
         began_s = tracker.age_s() - tracker.frozen_s()
         waited_s = 0.0
-        while waited_s < wait.timeout_ms / 1000:
+        while True:
             await asyncio.sleep(min(next_look_in_s(waited_s), _WAITING_SCAN_S))
             waited_s = tracker.age_s() - tracker.frozen_s() - began_s
             await self.scan()
+            wait = self._task().port_wait  # The leader clears it if the user turns the wait off.
             closed = sorted(set(wait.ports).difference(tracker.status.listening_ports))
             tracker.status.closed_ports[:] = closed
-            if not closed:
-                return None
-            message = f"starting: waiting for it to listen on {describe_ports(closed)}"
+            is_late = waited_s >= wait.timeout_ms / 1000
+            awaited = [port for port in closed if port in wait.required_ports] if is_late else closed
+            if not awaited:
+                tracker.status.ClearField("error")
+                tracker.status.ClearField("reason")
+                return
+            message = f"{'overdue' if is_late else 'starting'}: waiting for it to listen on {describe_ports(awaited)}"
+            if is_late:
+                tracker.status.error = overdue_error(awaited, wait.timeout_ms)
+                tracker.status.reason = types.FAILURE_REASON_NOT_LISTENING
             if not tracker.status.message.startswith(message):
                 tracker.set_message(message, tracker.notice(), is_warning=True)
                 tracker.report()
-        if missing := [port for port in tracker.status.closed_ports if port in wait.required_ports]:
-            return TaskFailure(
-                f"it does not listen on {describe_ports(missing)} after {format_duration_ms(wait.timeout_ms)}; check "
-                "the port and that it binds to 0.0.0.0, or raise x-orch.listen_timeout",
-                types.FAILURE_REASON_NOT_LISTENING,
-            )
-        return None
 
     async def scan(self) -> None:
         """Reads the task's listening ports into its status, and reports a change if the task is running."""

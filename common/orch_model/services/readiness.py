@@ -14,7 +14,8 @@ from orch_model.services.revisions import AnyRevision, has_fallback
 from orch_model.services.rollouts import was_rolled_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import ListeningPorts, PortWait, Service, Task
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, EndpointSpec
+from orch_proto.types_pb2 import FAILURE_REASON_NOT_LISTENING, PORT_PROTOCOL_TCP, EndpointSpec
+from orch_support.units import format_duration_ms
 
 #: The most ports that a message lists. A service may publish a range of hundreds.
 _LISTED_PORTS: Final = 5
@@ -43,6 +44,11 @@ def target_ports(endpoint: EndpointSpec) -> dict[Hashable, int]:
     return targets
 
 
+def listen_timeout_ms(service: Service) -> int:
+    """Returns how long a service's tasks may take to listen on their ports. 0 means that they do not wait."""
+    return service.spec.listen_timeout_ms if service.spec.HasField("listen_timeout_ms") else defaults.LISTEN_TIMEOUT_MS
+
+
 def port_wait(service: Service, slot_tasks: Sequence[Task]) -> PortWait | None:
     """Returns what a new task of a service's latest revision waits for, or None if it is not expected to listen.
 
@@ -51,7 +57,7 @@ def port_wait(service: Service, slot_tasks: Sequence[Task]) -> PortWait | None:
         slot_tasks: the earlier tasks of its slot, which show on which ports the service's revisions listen.
     """
     spec = service.spec
-    timeout_ms = spec.listen_timeout_ms if spec.HasField("listen_timeout_ms") else defaults.LISTEN_TIMEOUT_MS
+    timeout_ms = listen_timeout_ms(service)
     if not timeout_ms:
         return None
     targets = target_ports(spec.endpoint)
@@ -106,6 +112,31 @@ def _shows_ports(task: Task, revision: AnyRevision) -> bool:
 def awaits_ports(task: Task) -> bool:
     """Returns whether a task has started, but has never been ready because it has not listened on its ports."""
     return bool(task.status.closed_ports) and not task.running_since_unix_ms
+
+
+def is_overdue(task: Task) -> bool:
+    """Returns whether a task has missed its timeout for a required port, and is still waiting or was stopped then."""
+    return task.status.reason == FAILURE_REASON_NOT_LISTENING
+
+
+def overdue_failure_ms(task: Task, service: Service, since_ms: int) -> int | None:
+    """Returns when an overdue task fails a rollout that began or was retried at `since_ms`, or None if it never does.
+
+    The service's current timeout applies, so a retry gives the task more time without restarting it.
+    """
+    timeout_ms = listen_timeout_ms(service)
+    if not timeout_ms or not is_overdue(task):
+        return None
+    return max(since_ms, task.meta.created_at_unix_ms) + timeout_ms
+
+
+def overdue_error(ports: Sequence[int], timeout_ms: int) -> str:
+    """Returns the error of a task that has not opened some required ports in time."""
+    return (
+        f"it did not listen on {describe_ports(ports)} within {format_duration_ms(timeout_ms)}; check the port and "
+        "that it binds to 0.0.0.0, or raise x-orch.listen_timeout (set it to 0 if the task must find itself in "
+        "tasks.SERVICE before it listens)"
+    )
 
 
 def describe_ports(ports: Sequence[int]) -> str:

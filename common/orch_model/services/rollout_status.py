@@ -25,6 +25,7 @@ from orch_model.services.modes import (
     progress_deadline_ms,
     routes_to_tasks,
 )
+from orch_model.services.readiness import overdue_failure_ms
 from orch_model.services.releases import effective_config, fails_requests, has_new_revision
 from orch_model.services.revisions import belongs_to, has_fallback, is_stable, is_waiting
 from orch_model.services.rollouts import (
@@ -338,6 +339,7 @@ def _why_unproven(slot: SlotHealth, inputs: RolloutInputs) -> _Unproven:
         return _Unproven(cause, task_id, lasts_at_ms)
     since_ms = max(task.meta.created_at_unix_ms or inputs.now_ms, service.rollout.evaluation.since_unix_ms)
     due_at_ms = since_ms + progress_deadline_ms(effective_config(service))
+    due_at_ms = min(due_at_ms, overdue_failure_ms(task, service, since_ms) or due_at_ms)
     if inputs.now_ms >= due_at_ms:
         return _Unproven(objects.CAUSE_OVERDUE, task.id)
     return _Unproven(cause, task_id, due_at_ms=due_at_ms)

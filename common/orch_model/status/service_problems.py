@@ -29,6 +29,7 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.pods import sidecar_target, target_chain
+from orch_model.services.readiness import is_overdue
 from orch_model.services.releases import fails_requests
 from orch_model.services.restart import EXIT_STATES, is_restart, uptime_ms
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, waits_for_data
@@ -365,7 +366,7 @@ class _Check:
                 is_suspect = slot.task.status.message not in reasons
                 reasons.add(slot.task.status.message)
             elif slot.kind is SlotClass.STARTING:
-                is_suspect = slot.task.meta.created_at_unix_ms <= recent_ms
+                is_suspect = slot.task.meta.created_at_unix_ms <= recent_ms or is_overdue(slot.task)
             else:
                 is_suspect = slot.kind is not SlotClass.HEALTHY
             if is_suspect:
@@ -415,6 +416,8 @@ class _Check:
         """
         status = task.status
         name = self._snapshot.task_name(task)
+        if is_overdue(task):
+            return replace(service_wording.not_listening(self.service, f"{name}: {status.error}"), task=task)
         up_ms = self._now_ms - status.container.started_at_unix_ms
         if status.health.failing_streak and up_ms >= defaults.STATUS_UNASSIGNED_MS:
             return self._failed_checks(task)
@@ -493,7 +496,7 @@ class _Check:
         if is_deployed_again or self._now_ms - status.started_at_unix_ms >= defaults.STATUS_ROLLBACK_MS:
             return None
         abandoned = (each for each in self._tasks if each.spec_version == service.previous.spec_version)
-        failed = next((each for each in abandoned if each.status.state in _FAILURES), None)
+        failed = next((each for each in abandoned if each.status.state in _FAILURES or is_overdue(each)), None)
         return service_wording.rolled_back(self._snapshot, service, failed)
 
     def _paused_update(self, caused_by: str) -> Finding:

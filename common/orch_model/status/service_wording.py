@@ -107,7 +107,7 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
             command = "orch image ls"
         return Finding("image", f"cannot get its image {image}", cause, advice, command)
     has_started = status.state != types.TASK_STATE_REJECTED and status.container.started_at_unix_ms
-    if not has_started or status.reason == types.FAILURE_REASON_NOT_LISTENING:
+    if not has_started:
         return Finding("rejected", "cannot start", cause, "Correct this on the node, or in the stack file.", "")
     if status.state == types.TASK_STATE_COMPLETE:
         summary = "keeps exiting" if is_repeated else "has exited"
@@ -124,6 +124,11 @@ def crash(service: Service, cause: str, *, is_repeated: bool) -> Finding:
     summary = "keeps crashing" if is_repeated else "has just crashed"
     advice = "Find the error in its output. It is restarted meanwhile."
     return Finding("crash", summary, cause, advice, _logs_command(service))
+
+
+def not_listening(service: Service, cause: str) -> Finding:
+    """Returns the finding for a service whose task has not opened a required port in time."""
+    return Finding("slow", "does not listen", cause, "See in its output what it is doing.", _logs_command(service))
 
 
 def unhealthy(service: Service, cause: str) -> Finding:

@@ -19,6 +19,7 @@ from orch_manager.service_status.states import (
 from orch_manager.service_status.task_progress import NONE_DOWN, evaluate_service, short_name
 from orch_manager.state.queries import name_of
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
+from orch_model.services.readiness import is_overdue
 from orch_model.services.releases import request_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.rollout_status import (
@@ -155,7 +156,8 @@ def _apply_failure(status: ServiceStatus, rollout: RolloutStatus, inputs: Rollou
             _keep_waiting(status, inputs)
     elif rollout.cause == objects.CAUSE_OVERDUE and status.state == WORKING:
         status.state = FAILED
-        status.reason = f"the progress deadline has passed ({status.reason or 'tasks are missing'})"
+        if not any(task.id == status.failing_task_id and is_overdue(task) for task in inputs.tasks):
+            status.reason = f"the progress deadline has passed ({status.reason or 'tasks are missing'})"
     # In any other case, keep waiting while the other slots are updated. The task counts show when that has finished.
 
 

@@ -45,6 +45,7 @@ from orch_model.services.modes import (
     is_suspended,
     slot_of,
 )
+from orch_model.services.readiness import is_overdue
 from orch_model.services.restart import was_lost
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import MAY_COMPLETE
@@ -379,7 +380,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task], since_ms
         is_paused = _BY_UPDATE[update_state(service)] == PAUSED
         # Name only the task that caused it: after a pause that task has the current spec, and after a rollback it has
         # the abandoned spec.
-        if failed and failed.status.error and is_current(failed, service) == is_paused:
+        if failed and failed.status.error not in reason and is_current(failed, service) == is_paused:
             reason += f" ({short_name(failed)} failed: {failed.status.error})"
         return reason, failed.id if failed else ""
     waiting = [task for task in live if task.status.state != TASK_STATE_RUNNING]
@@ -401,8 +402,8 @@ def waiting_reason(waiting: Sequence[Task], history: Iterable[Task], since_ms: i
     # A task that was lost with its node does not explain why its replacement cannot be placed.
     is_old_news = failed is not None and failed.status.reason in _LOSSES and any(map(is_unplaced, waiting))
     if failed is not None and not is_old_news:
-        why = _status_text(failed)
-        return f"{short_name(failed)} {enum_word(TaskState, failed.status.state)}: {why}", failed.id
+        state = "is overdue" if is_overdue(failed) else enum_word(TaskState, failed.status.state)
+        return f"{short_name(failed)} {state}: {_status_text(failed)}", failed.id
     task = max(waiting, key=_severity)
     why = _status_text(task)
     if task.status.health.state == HealthState.HEALTH_STATE_UNHEALTHY:
@@ -426,7 +427,9 @@ def _severity(task: Task) -> tuple[bool, bool, int]:
 
 
 def _newest_failure(tasks: Iterable[Task]) -> Task | None:
-    failures = (task for task in tasks if task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED))
+    failures = (
+        task for task in tasks if task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) or is_overdue(task)
+    )
     return max(failures, key=lambda task: task.status.timestamp_unix_ms, default=None)
 
 

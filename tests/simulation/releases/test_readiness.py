@@ -137,6 +137,64 @@ async def test_a_longer_timeout_retries_an_update_that_it_has_paused(world: Pods
     assert await world.release(web=slow | {"x-orch": {"listen_timeout": "30s"}}) == "done"
 
 
+def impatient(service: Entry, timeout: str = "5s") -> Entry:
+    return published(service) | {"x-orch": {"listen_timeout": timeout}}
+
+
+async def fail_to_listen(world: Pods, service: Entry) -> None:
+    """Deploys a service that misses its listen timeout, and checks that the deploy and the status name the port."""
+    await world.release(web=published(backend(1)))
+    result = await Operation().wait(world.api.stacks.wait(await world.submit(web=service), timeout_s=60))
+    assert result.status == "failed"
+    assert result.text.count("listen on port 80 within 5s") == 1
+    assert "listen on port 80 within 5s" in str(await world.api.cluster.status("shop"))
+
+
+@simulated
+async def test_a_paused_update_lets_an_overdue_task_finish_starting(world: Pods) -> None:
+    """It may be upgrading its data. Once it listens, it gets traffic, and the same deploy succeeds."""
+    slow = impatient(backend(2, "starts slowly", failure_action="pause"))
+    await fail_to_listen(world, slow)
+    assert not backends(world)
+    await asyncio.sleep(30)
+    [task] = tasks_of(world, 2)
+    assert (backends(world), task.status.error) == ({task.id}, "")
+    assert await world.release(web=slow) == "done"
+    assert backends(world) == {task.id}
+
+
+@simulated
+async def test_a_longer_timeout_gives_an_overdue_task_more_time(world: Pods) -> None:
+    """The task is not replaced."""
+    slow = backend(2, "starts slowly", failure_action="pause")
+    await fail_to_listen(world, impatient(slow))
+    assert await world.release(web=impatient(slow, "5m")) == "done"
+    assert len(tasks_of(world, 2)) == 1
+
+
+@simulated
+async def test_turning_the_wait_off_makes_an_overdue_task_ready(world: Pods) -> None:
+    """Deploying the same file again only fails again."""
+    deaf = backend(2, "never listens", failure_action="pause")
+    await fail_to_listen(world, impatient(deaf))
+    assert await world.release(web=impatient(deaf)) == "failed"
+    assert await world.release(web=impatient(deaf, "0s")) == "done"
+    assert len(tasks_of(world, 2)) == 1
+
+
+@simulated
+async def test_a_rollback_stops_an_overdue_task(world: Pods) -> None:
+    """The reason is still known afterwards."""
+    await fail_to_listen(world, impatient(backend(2, "never listens", failure_action="rollback")))
+    assert [task.status.state for task in tasks_of(world, 2)] == [task_states.SHUTDOWN]
+
+
+@simulated
+async def test_an_overdue_task_fails_a_deploy_that_continues_after_failures(world: Pods) -> None:
+    """The update completes, but the revision has not succeeded."""
+    await fail_to_listen(world, impatient(backend(2, "never listens", failure_action="continue")))
+
+
 @simulated
 async def test_a_sidecar_may_be_what_listens(world: Pods) -> None:
     """It starts although its main task is not ready, and waits for no port itself."""

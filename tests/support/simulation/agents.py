@@ -19,7 +19,7 @@ from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
-from orch_model.services.readiness import has_own_ports, target_ports
+from orch_model.services.readiness import has_own_ports, overdue_error, target_ports
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentSet, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import (
@@ -35,7 +35,6 @@ from orch_proto.types_pb2 import FAILURE_REASON_NOT_LISTENING, Platform, Resourc
 from orch_proto.version import VERSION
 from orch_rpc.errors import OrchError
 
-NOT_LISTENING = "it does not listen"
 STEPS = (
     TaskState.TASK_STATE_ACCEPTED,
     TaskState.TASK_STATE_PREPARING,
@@ -80,20 +79,13 @@ class _Local:
     pod: PodLink | None = None
     listening_ports: set[int] = field(default_factory=set)
     closed_ports: set[int] = field(default_factory=set)
+    is_overdue: bool = False
 
     def scan_ports(self, found: Iterable[int]) -> None:
         """Notes on which ports the task listens, and which of those that it waits for are closed."""
         self.listening_ports = set(found) if has_own_ports(self.task) else set()
         if self.state < task_states.RUNNING and not self.task.spec.container.healthcheck.test:
             self.closed_ports = set(self.task.port_wait.ports) - self.listening_ports
-
-    def waits_for_ports(self) -> bool:
-        """Returns whether a port is still closed, and there is time left for it to open."""
-        waited_ms = asyncio.get_running_loop().time() * 1000 - self.started_ms
-        return bool(self.closed_ports) and waited_ms < self.task.port_wait.timeout_ms
-
-    def lacks_required_port(self) -> bool:
-        return not self.closed_ports.isdisjoint(self.task.port_wait.required_ports)
 
 
 class SimulatedAgent:
@@ -389,13 +381,20 @@ class SimulatedAgent:
             local.started_ms = local.started_ms or int(asyncio.get_running_loop().time() * 1000)
             expected = [*target_ports(local.task.endpoint.spec).values(), *local.task.port_wait.ports]
             local.scan_ports(self.behaviour.listening_ports.get(local.task.service_name, expected))
-            if local.waits_for_ports():
+            if self._waits_for_ports(local):
                 await asyncio.sleep(1)
                 return
-            if local.lacks_required_port():
-                self._set_status(local, task_states.FAILED, NOT_LISTENING)
-                return
         self._set_status(local, following)
+
+    def _waits_for_ports(self, local: _Local) -> bool:
+        """Returns whether a task must keep waiting for a port, and reports the task when it becomes overdue."""
+        wait = local.task.port_wait
+        is_late = asyncio.get_running_loop().time() * 1000 - local.started_ms >= wait.timeout_ms
+        was_overdue = local.is_overdue
+        local.is_overdue = is_late and not local.closed_ports.isdisjoint(wait.required_ports)
+        if local.is_overdue and not was_overdue:
+            self._set_status(local, local.state)
+        return local.is_overdue if is_late else bool(local.closed_ports)
 
     def _status(self, local: _Local, message: str) -> TaskStatus:
         now_ms = local.ended_ms or int(asyncio.get_running_loop().time() * 1000)
@@ -413,7 +412,8 @@ class SimulatedAgent:
             self._end_pod(local, state)
         status = self._status(local, "")
         status.error = error
-        if error == NOT_LISTENING:
+        if local.is_overdue and not error:
+            status.error = overdue_error(status.closed_ports, local.task.port_wait.timeout_ms)
             status.reason = FAILURE_REASON_NOT_LISTENING
         self._pending[local.task.id] = status
         self._news.set()

@@ -63,6 +63,13 @@ class SetPlacement:
 
 
 @dataclass(frozen=True, slots=True)
+class EndPortWait:
+    """An action that lets a starting task become ready although its ports are closed."""
+
+    task: Task
+
+
+@dataclass(frozen=True, slots=True)
 class SetMove:
     """An action that sets a task's `move` field, which records its part in rebalancing tasks across nodes."""
 
@@ -81,7 +88,7 @@ class ReplacePod:
     sidecar: str
 
 
-Action = Create | ReplacePod | SetDesired | SetGracefulReplacement | SetLimits | SetMove | SetPlacement
+Action = Create | EndPortWait | ReplacePod | SetDesired | SetGracefulReplacement | SetLimits | SetMove | SetPlacement
 
 
 def slot_of_action(action: Action) -> Slot:

@@ -5,9 +5,10 @@ The change may have removed the cause of the earlier failures, so their backoff 
 
 from __future__ import annotations
 
-from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, EndPortWait, ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, is_scheduled, slot_of
+from orch_model.services.readiness import is_overdue, listen_timeout_ms
 from orch_model.services.revisions import belongs_to, is_waiting
 from orch_model.services.rollouts import has_paused_update
 from orch_model.services.slot_health import is_periodic
@@ -18,11 +19,17 @@ def decide(context: ServiceContext) -> Decisions:
     """Replaces each task whose restart delay began before the current rollout evaluation with a task that has no delay.
 
     Simply starting the delayed task would not work, because its node may already have rejected it.
+
+    If the change has turned off the wait for ports, overdue tasks are told to stop waiting.
     """
     service = context.service
     decisions = Decisions()
     if is_scheduled(service) or is_waiting(service) or has_paused_update(service):
         return decisions  # The service's tasks are not being evaluated.
+    if not listen_timeout_ms(service):
+        decisions.actions += [
+            EndPortWait(task) for task in context.tasks if is_overdue(task) and task.HasField("port_wait")
+        ]
     delayed = [task for task in context.tasks if _waits_since_before_evaluation(task, context)]
     if not delayed:
         return decisions

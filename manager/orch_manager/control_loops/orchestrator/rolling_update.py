@@ -43,6 +43,7 @@ from orch_model.services import effects, restart
 from orch_model.services.canary import has_canary, next_steps
 from orch_model.services.constraints import constraints_of, first_violated, unmet_reason
 from orch_model.services.modes import Slot, monitor_ms, slot_of
+from orch_model.services.readiness import is_overdue
 from orch_model.services.releases import (
     effective_config,
     fails_requests,
@@ -400,7 +401,10 @@ def _failure(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> st
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
     noun = "canaries" if has_canary(service) else "tasks"
     what = f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
-    has_no_node = any(map(is_unplaced, slots.live.get(progress.failed[0], ())))
+    live = slots.live.get(progress.failed[0], ())
+    if overdue := next(filter(is_overdue, live), None):
+        return f"{what}: {overdue.status.error}"
+    has_no_node = any(map(is_unplaced, live))
     unmet = _unmet_constraints(slots) if has_no_node else ""
     return f"{what}: {unmet}" if unmet else what
 

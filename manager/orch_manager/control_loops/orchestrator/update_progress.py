@@ -19,6 +19,7 @@ from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.state import task_states
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
+from orch_model.services.readiness import overdue_failure_ms
 from orch_model.services.releases import has_new_revision
 from orch_model.services.revisions import belongs_to
 from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_slot, has_crashed
@@ -195,7 +196,10 @@ def _measure_slot(
     is_overdue = False
     if attempts and is_starting:
         since_ms = max(_first_attempt_ms(context, attempts), context.leader_since_ms)
-        is_overdue = not waits_until(since_ms + progress_deadline_ms(config), context, decisions)
+        started_ms = context.service.rollout.update.started_at_unix_ms
+        port_deadlines = filter(None, (overdue_failure_ms(task, context.service, started_ms) for task in current))
+        due_ms = min([since_ms + progress_deadline_ms(config), *port_deadlines])
+        is_overdue = not waits_until(due_ms, context, decisions)
     # The failure of a sidecar fails the slot of its pod.
     members = [*attempts, *context.sidecar_tasks.get(slot, ())] if attempts else []
     failures = [task for task in members if _failed_in_update(task, config, context.service)]

@@ -6,6 +6,7 @@ from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator.decisions import (
     Action,
     Create,
+    EndPortWait,
     ReplacePod,
     SetDesired,
     SetGracefulReplacement,
@@ -41,6 +42,8 @@ def apply(transaction: Transaction, service: Service, action: Action, ids: IdSou
         task = copy_of(transaction.get(Task, action.task.id) or action.task)
         if isinstance(action, SetMove):
             task.move.CopyFrom(action.move)
+        elif isinstance(action, EndPortWait):
+            task.ClearField("port_wait")
         elif isinstance(action, ReplacePod):
             task.replaced_for = action.sidecar
         else:

@@ -23,7 +23,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignmentSet, LeaseRequest, ServiceEndpoints
 from orch_proto.node_pb2 import LocalVolume, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Task
-from support.simulation.agents import NOT_LISTENING, Behaviour, SimulatedAgent, _Local
+from support.simulation.agents import Behaviour, SimulatedAgent, _Local
 from support.simulation.cluster import MIB
 from support.simulation.virtual_time import LoopClock
 
@@ -279,9 +279,6 @@ class ProgramNode(SimulatedAgent):
             if lifetime.expired():
                 self._exit(local, process)
                 return
-            if local.lacks_required_port() and not local.waits_for_ports():
-                self._set_status(local, task_states.FAILED, NOT_LISTENING)
-                return
         self._set_status(local, task_states.SHUTDOWN)
 
     async def _serve_until_stopped(self, local: _Local) -> None:
@@ -308,11 +305,11 @@ class ProgramNode(SimulatedAgent):
     async def _wait_for_ports(self, local: _Local) -> bool:
         """Waits for the ports of a starting task, and returns whether it is ready then."""
         self._scan_ports(local)
-        while local.waits_for_ports():
+        while self._waits_for_ports(local):
             if not await _sleep(local, _HEALTHY_AFTER_S):
                 return False
             self._scan_ports(local)
-        return not local.lacks_required_port()
+        return True
 
     async def _report_first_port(self, local: _Local) -> None:
         """Reports the port of a task that was running before it listened."""

@@ -143,17 +143,40 @@ def test_a_task_starts_until_it_listens(tmp_path: Path, *, is_adopted: bool) -> 
     play(scenario)
 
 
-@pytest.mark.parametrize(("required", "state"), [(80, types.TASK_STATE_RUNNING), (81, types.TASK_STATE_FAILED)])
-def test_only_a_required_port_fails_a_task(tmp_path: Path, required: int, state: types.TaskState.ValueType) -> None:
-    """Either way, the status says which port was still closed at the timeout."""
+def test_a_task_is_ready_at_the_timeout_if_no_closed_port_is_required(tmp_path: Path) -> None:
+    """The status says which port was still closed."""
 
     async def scenario() -> None:
         harness = make_harness(tmp_path, preparer=ScriptedPreparer(ports={80}))
-        fields = f"port_wait {{ports: [80, 81] required_ports: {required} timeout_ms: 5}}"
-        text_format.Merge(fields, harness.controller.task)
+        text_format.Merge("port_wait {ports: [80, 81] required_ports: 80 timeout_ms: 5}", harness.controller.task)
         running = asyncio.create_task(harness.controller.run())
-        await harness.until(state)
-        assert (harness.reported[-1].state, harness.reported[-1].closed_ports) == (state, [81])
+        await harness.until(types.TASK_STATE_RUNNING)
+        assert harness.reported[-1].closed_ports == [81]
+        harness.runtime.end(0)
+        await running
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("is_turned_off", [False, True])
+def test_an_overdue_task_keeps_starting(tmp_path: Path, *, is_turned_off: bool) -> None:
+    """It becomes ready when it listens after all, or when the leader ends the wait."""
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path, preparer=ScriptedPreparer(ports={80}))
+        text_format.Merge("port_wait {ports: [80, 81] required_ports: 81 timeout_ms: 0}", harness.controller.task)
+        running = asyncio.create_task(harness.controller.run())
+        await scans(harness)
+        status = harness.reported[-1]
+        assert (status.state, status.reason) == (types.TASK_STATE_STARTING, types.FAILURE_REASON_NOT_LISTENING)
+        assert "port 81" in status.error
+        if is_turned_off:
+            harness.controller.task.ClearField("port_wait")
+        else:
+            harness.preparer.ports.add(81)
+        await harness.until(types.TASK_STATE_RUNNING)
+        status = harness.reported[-1]
+        assert (status.closed_ports, status.error, status.reason, status.notice) == ([], "", 0, "")
         harness.runtime.end(0)
         await running
 
