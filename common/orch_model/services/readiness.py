@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Final
 
+from orch_model.services.canary import has_canary
 from orch_model.services.modes import is_standalone
-from orch_model.services.revisions import AnyRevision, has_fallback
-from orch_model.services.rollouts import was_rolled_back
+from orch_model.services.revisions import AnyRevision, belongs_to, has_fallback
+from orch_model.services.rollouts import has_running_update, was_rolled_back
 from orch_proto import defaults
 from orch_proto.objects_pb2 import ListeningPorts, PortWait, Service, Task
-from orch_proto.types_pb2 import FAILURE_REASON_NOT_LISTENING, PORT_PROTOCOL_TCP, EndpointSpec
+from orch_proto.types_pb2 import FAILURE_REASON_NOT_LISTENING, PORT_PROTOCOL_TCP, TASK_STATE_RUNNING, EndpointSpec
 from orch_support.units import format_duration_ms
 
 #: The most ports that a message lists. A service may publish a range of hundreds.
@@ -49,12 +50,13 @@ def listen_timeout_ms(service: Service) -> int:
     return service.spec.listen_timeout_ms if service.spec.HasField("listen_timeout_ms") else defaults.LISTEN_TIMEOUT_MS
 
 
-def port_wait(service: Service, slot_tasks: Sequence[Task]) -> PortWait | None:
+def port_wait(service: Service, slot_tasks: Sequence[Task], *, is_restart: bool) -> PortWait | None:
     """Returns what a new task of a service's latest revision waits for, or None if it is not expected to listen.
 
     Args:
         service: the task's service.
         slot_tasks: the earlier tasks of its slot, which show on which ports the service's revisions listen.
+        is_restart: whether the task only brings back a replica that has stopped.
     """
     spec = service.spec
     timeout_ms = listen_timeout_ms(service)
@@ -70,7 +72,8 @@ def port_wait(service: Service, slot_tasks: Sequence[Task]) -> PortWait | None:
         listening = set(known.ports)
         declared = set(target_ports(known_spec.endpoint).values())
         awaited -= declared - listening  # These ports have stayed closed before, and probably will again.
-        awaited |= listening - declared  # Other services may use these ports.
+        if not is_restart and _awaits_undeclared_ports(service, slot_tasks):
+            awaited |= listening - declared
 
     required = set()
     if stable is not None and not was_rolled_back(service):
@@ -82,6 +85,21 @@ def port_wait(service: Service, slot_tasks: Sequence[Task]) -> PortWait | None:
     if not awaited and not targets:
         return None
     return PortWait(ports=sorted(awaited | required), required_ports=sorted(required), timeout_ms=timeout_ms)
+
+
+def _awaits_undeclared_ports(service: Service, slot_tasks: Sequence[Task]) -> bool:
+    """Returns whether a new task also waits for the known ports to which no route or published port leads.
+
+    Other services may use these ports, but they may also never open again. So only the tasks of an update wait for
+    them. If the old task stops first, that wait is an outage, and is made only if the service declares no port.
+    """
+    if not has_running_update(service):
+        return False
+    old = [task for task in slot_tasks if not belongs_to(task, service)]
+    if not old:
+        return has_canary(service)  # A canary may have a slot of its own. Any other new slot comes from scaling.
+    starts_first = any(task.status.state == task.desired_state == TASK_STATE_RUNNING for task in old)
+    return starts_first or not target_ports(service.spec.endpoint)
 
 
 def known_ports(revision: AnyRevision, tasks: Iterable[Task]) -> ListeningPorts | None:

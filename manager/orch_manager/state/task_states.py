@@ -224,7 +224,7 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int) -> Task
     return task
 
 
-def set_port_wait(task: Task, service: Service, slot_tasks: Sequence[Task]) -> None:
+def set_port_wait(task: Task, service: Service, slot_tasks: Sequence[Task], *, is_restart: bool) -> None:
     """Tells a new task on which ports it must listen before it is ready, given the earlier tasks of its slot."""
-    if has_own_ports(task) and (wait := port_wait(service, slot_tasks)) is not None:
+    if has_own_ports(task) and (wait := port_wait(service, slot_tasks, is_restart=is_restart)) is not None:
         task.port_wait.CopyFrom(wait)

@@ -82,6 +82,38 @@ async def test_an_update_waits_for_the_ports_of_the_stable_revision(world: Pods)
 
 
 @simulated
+async def test_only_an_update_waits_for_undeclared_ports(world: Pods) -> None:
+    """Such a port may have been opened only once, as by a debugger, so restarts and added replicas ignore it."""
+    await deploy(world, web=backend(1, "ends on purpose"))
+    await world.submit(web=backend(1, "ends on purpose", replicas=2))
+    await asyncio.sleep(40)
+    assert len(awaited(world, 1)) > 2
+    assert not any(awaited(world, 1))
+
+
+@simulated
+async def test_a_service_with_declared_ports_waits_for_others_only_while_the_old_task_serves(world: Pods) -> None:
+    """With stop-first, the wait for a port that the new revision has dropped would be an outage."""
+    debugger = side(1)
+    debugger["environment"]["PORT"] = 9229
+    await world.release(web=published(backend(1)), side=debugger)
+    assert await world.release(web=published(backend(2)), side=debugger) == "done"
+    assert await world.release(web=published(backend(3, order="start-first")), side=debugger) == "done"
+    assert (awaited(world, 2), awaited(world, 3)) == ([[80]], [[80, 9229]])
+
+
+@simulated
+async def test_a_start_first_rollback_waits_for_the_ports_of_the_restored_revision(world: Pods) -> None:
+    """The file names no port, as for a backend behind a proxy."""
+    for release in (1, 2):
+        service = backend(release, port=80 + release, order="start-first")
+        service["deploy"]["rollback_config"] = {"order": "start-first"}
+        await world.release(web=service)
+    assert await world.command("rollback", "web") == "done"
+    assert awaited(world, 1)[-1] == [81]
+
+
+@simulated
 async def test_a_closed_port_that_the_stable_revision_served_fails_the_update(world: Pods) -> None:
     """That includes a published port that now leads to the wrong port of the container."""
     settings = {"order": "start-first", "failure_action": "rollback"}

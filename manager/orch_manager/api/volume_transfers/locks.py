@@ -154,7 +154,7 @@ class VolumeLocks:
             revision.spec.task.placement.CopyFrom(service.spec.task.placement)
         new = task_states.new_task(revision, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
         new.target_task_id = new_ids.get(task.target_task_id, task.target_task_id)
-        task_states.set_port_wait(new, revision, [task])
+        task_states.set_port_wait(new, revision, [task], is_restart=True)
         if is_standalone(new):
             task_states.pin_to_files(new, [task])
             carry_over(task, new, is_restart=False)

@@ -22,6 +22,7 @@ from orch_manager.state import job_starts, task_states
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone
+from orch_model.services.restart import is_restart
 from orch_model.services.revisions import has_fallback, is_waiting, without_new_revision
 from orch_model.services.rollouts import complete_update, pause_update, was_rolled_back
 from orch_model.services.standalone_runs import carry_over
@@ -94,7 +95,8 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
     task.stop_first_reason = action.stop_first_reason
     task.target_task_id = action.target_task_id
     task.status.message = action.reason
-    task_states.set_port_wait(task, service, transaction.find(Task, slot=(service.id, action.slot)))
+    slot_tasks = transaction.find(Task, slot=(service.id, action.slot))
+    task_states.set_port_wait(task, service, slot_tasks, is_restart=action.is_stable or is_restart(task))
     if action.move:
         task.node_id = action.move.node_id
         task.move.CopyFrom(action.move)
