@@ -24,6 +24,7 @@ from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops
     TASK_STATE_REJECTED,
     TASK_STATE_REMOVE,
     TASK_STATE_RUNNING,
+    TASK_STATE_SHUTDOWN,
 )
 
 
@@ -135,7 +136,12 @@ def is_live(task: Task) -> bool:
 
 
 def has_crashed(task: Task) -> bool:
-    """Returns whether a task has failed or was rejected. A task that its node has lost, as in a reboot, has not."""
+    """Returns whether a task has failed, was rejected, or has exited although it was meant to keep running.
+
+    A task that its node has lost, as in a reboot, has not crashed.
+    """
+    if task.status.state == TASK_STATE_COMPLETE:
+        return task.desired_state <= TASK_STATE_SHUTDOWN and not has_ended_as_intended(task)
     return task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and not was_lost(task)
 
 
@@ -148,6 +154,15 @@ def has_ended_as_intended(task: Task) -> bool:
     if is_clean_exit(task):
         return True
     return task.status.state == TASK_STATE_COMPLETE and (task.HasField("job_iteration") or has_finished_its_work(task))
+
+
+def exit_advice(task: Task) -> str:
+    """Returns what to do about a task that exits with code 0 too soon. A server must not be told to run only once."""
+    endpoint = task.endpoint.spec
+    advice = "keep the application in the foreground"
+    if endpoint.routes or endpoint.ports:
+        return advice
+    return f"{advice}, or if it should run only once, set restart_policy.condition to on-failure"
 
 
 def is_periodic(task: Task, slot_tasks: Sequence[Task]) -> bool:

@@ -14,6 +14,7 @@ from functools import cached_property
 from shlex import quote
 from typing import Final
 
+from orch_model.events import failure_text
 from orch_model.job_runs import active_run
 from orch_model.request_limits.kinds import as_size
 from orch_model.services.constraints import constraints_of
@@ -40,6 +41,7 @@ from orch_model.services.slot_health import (
     SlotCriteria,
     SlotHealth,
     classify_task,
+    has_crashed,
     is_live,
     last_exit,
     tasks_by_slot,
@@ -54,13 +56,12 @@ from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_CANARY, WAIT_REASON_STOPPED_ROLLOUT, Service, Task
-from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_REJECTED, TASK_STATE_RUNNING
+from orch_proto.types_pb2 import TASK_STATE_REJECTED, TASK_STATE_RUNNING
 from orch_support.text import counted, first_few
 
 #: The topic of the problem of a sidecar whose main service is gone. Problem keys are stored, so it has the old word.
 _LOST_MAIN_SERVICE: Final = "partner"
 _NAMED_SERVICES: Final = 5
-_FAILURES: Final = (TASK_STATE_FAILED, TASK_STATE_REJECTED)
 
 
 def service_problems(
@@ -496,7 +497,7 @@ class _Check:
         if is_deployed_again or self._now_ms - status.started_at_unix_ms >= defaults.STATUS_ROLLBACK_MS:
             return None
         abandoned = (each for each in self._tasks if each.spec_version == service.previous.spec_version)
-        failed = next((each for each in abandoned if each.status.state in _FAILURES or is_overdue(each)), None)
+        failed = next((each for each in abandoned if has_crashed(each) or is_overdue(each)), None)
         return service_wording.rolled_back(self._snapshot, service, failed)
 
     def _paused_update(self, caused_by: str) -> Finding:
@@ -506,7 +507,7 @@ class _Check:
         own, because it has not been restarted.
         """
         finding = service_wording.paused_update(self.service, caused_by)
-        failed = (each for each in self._tasks if each.status.state in _FAILURES)
+        failed = filter(has_crashed, self._tasks)
         crashed = last_exit(each for each in failed if belongs_to(each, self.service))
         if caused_by or crashed is None:
             return finding
@@ -514,7 +515,7 @@ class _Check:
         if is_from_earlier_rollout:
             return finding
         name = self._snapshot.task_name(crashed)
-        why = crashed.status.error or crashed.status.message
+        why = crashed.status.error or failure_text(crashed)
         return replace(finding, cause=f"{finding.cause} ({name}: {why})", task=crashed)
 
     def _follows_canary(self) -> bool:

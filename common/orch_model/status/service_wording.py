@@ -21,6 +21,7 @@ from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_paused_by_failure, request_failure
 from orch_model.services.revisions import can_roll_back
 from orch_model.services.rollouts import was_rolled_back
+from orch_model.services.slot_health import exit_advice
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import outage_advice, stranded_standby
@@ -112,8 +113,8 @@ def _failure_by_reason(service: Service, task: Task, cause: str, *, is_repeated:
     if status.state == types.TASK_STATE_COMPLETE:
         summary = "keeps exiting" if is_repeated else "has exited"
         advice = (
-            "Keep the application in the foreground. If it is meant to run only once, set its restart condition to "
-            f"on-failure. If it is meant to start again, let it run for at least {duration(defaults.CLEAN_EXIT_MS)}."
+            f"{exit_advice(task).capitalize()}. "
+            f"If it is meant to start again, let it run for at least {duration(defaults.CLEAN_EXIT_MS)}."
         )
         return Finding("crash", summary, cause, advice, _logs_command(service))
     return crash(service, cause, is_repeated=is_repeated)

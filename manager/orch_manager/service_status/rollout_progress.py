@@ -21,7 +21,6 @@ from orch_manager.state.queries import name_of
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.readiness import is_overdue
 from orch_model.services.releases import request_failure
-from orch_model.services.restart import was_lost
 from orch_model.services.rollout_status import (
     RolloutInputs,
     RolloutStatus,
@@ -32,7 +31,7 @@ from orch_model.services.rollout_status import (
     start_evaluation,
 )
 from orch_model.services.rollouts import UNDECIDED, RolloutEvent, transition, was_rolled_back
-from orch_model.services.slot_health import count_slot_classes, has_ended_as_intended, last_exit
+from orch_model.services.slot_health import count_slot_classes, exit_advice, has_crashed, last_exit
 from orch_model.services.task_counts import is_stopping
 from orch_model.services.vacancies import is_current
 from orch_proto import objects_pb2 as objects
@@ -168,8 +167,7 @@ def crash_loop_reason(task: Task | None) -> tuple[str, str]:
     name = short_name(task)
     status = task.status
     if status.state == types.TASK_STATE_COMPLETE:
-        advice = "if it should run only once, set restart_policy.condition to on-failure"
-        return f"{name} keeps exiting with code 0 soon after its start ({advice})", task.id
+        return f"{name} keeps exiting with code 0 soon after its start ({exit_advice(task)})", task.id
     times = f" {task.restart_count + 1} times in a row" if task.restart_count else ""
     return f"{name} failed{times}: {status.error or status.message} (it will be restarted)", task.id
 
@@ -189,7 +187,8 @@ class CrashLog:
     def report(self, status: ServiceStatus, service: Service, tasks: Sequence[Task]) -> None:
         """Records the new crashes among `tasks`, and writes the service's total and last crash to `status`."""
         crashed = self._crashed.setdefault(service.id, {})
-        for task in sorted(filter(_has_crashed, tasks), key=lambda task: task.status.timestamp_unix_ms):
+        started = (task for task in tasks if task.status.state != types.TASK_STATE_REJECTED)
+        for task in sorted(filter(has_crashed, started), key=lambda task: task.status.timestamp_unix_ms):
             if task.status.timestamp_unix_ms >= self._since_ms and is_current(task, service):
                 crashed[task.id] = task
         if not crashed:
@@ -199,13 +198,6 @@ class CrashLog:
         status.crashes = len(crashed)
         status.last_crash = f"{short_name(last)} {what}"
         status.crashed_task_id = last.id
-
-
-def _has_crashed(task: Task) -> bool:
-    """Returns whether a task has crashed: its process failed, or exited although it is meant to keep running."""
-    if task.status.state != types.TASK_STATE_COMPLETE:
-        return task.status.state == types.TASK_STATE_FAILED and not was_lost(task)
-    return task.desired_state <= types.TASK_STATE_SHUTDOWN and not has_ended_as_intended(task)
 
 
 def _is_one_shot(inputs: RolloutInputs) -> bool:

@@ -46,11 +46,10 @@ from orch_model.services.modes import (
     slot_of,
 )
 from orch_model.services.readiness import is_overdue
-from orch_model.services.restart import was_lost
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import MAY_COMPLETE
 from orch_model.services.rollouts import has_paused_update, is_rolling_forward, update_state
-from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task, is_live
+from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task, exit_advice, has_crashed, is_live
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
@@ -60,6 +59,7 @@ from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     FAILURE_REASON_LOST,
     FAILURE_REASON_NODE_DOWN,
+    TASK_STATE_COMPLETE,
     TASK_STATE_FAILED,
     TASK_STATE_REJECTED,
     TASK_STATE_RUNNING,
@@ -375,13 +375,17 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task], since_ms
     if is_waiting(service) and not has_paused_update(service):
         return service.rollout.wait.message, ""
     if update_state(service) in _BY_UPDATE:
-        failed = _newest_failure(task for task in ended if not was_lost(task))
+        failures = (task for task in ended if has_crashed(task) or is_overdue(task))
+        failed = max(failures, key=lambda task: task.status.timestamp_unix_ms, default=None)
         reason = service.rollout.update.message or "the update did not succeed"
         is_paused = _BY_UPDATE[update_state(service)] == PAUSED
         # Name only the task that caused it: after a pause that task has the current spec, and after a rollback it has
         # the abandoned spec.
-        if failed and failed.status.error not in reason and is_current(failed, service) == is_paused:
-            reason += f" ({short_name(failed)} failed: {failed.status.error})"
+        if failed and is_current(failed, service) == is_paused:
+            if failed.status.state == TASK_STATE_COMPLETE:
+                reason += f" ({short_name(failed)} exited with code 0: {exit_advice(failed)})"
+            elif failed.status.error not in reason:
+                reason += f" ({short_name(failed)} failed: {failed.status.error})"
         return reason, failed.id if failed else ""
     waiting = [task for task in live if task.status.state != TASK_STATE_RUNNING]
     # Failures of earlier revisions are irrelevant.

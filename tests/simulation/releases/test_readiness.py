@@ -252,3 +252,26 @@ async def test_a_task_that_exits_before_it_is_ready_has_not_ended_on_purpose(wor
     """Otherwise, a release that never serves would succeed."""
     await world.release(web=published(backend(1)))
     assert await deploy(world, web=published(backend(2, "ends on purpose", port=0))) == "failed"
+
+
+@simulated
+async def test_a_server_that_exits_with_code_0_at_once_is_rolled_back(world: Pods) -> None:
+    """It has put itself in the background, or printed its usage."""
+    await world.release(web=published(backend(1, failure_action="rollback")))
+    deployment = await world.submit(web=published(backend(2, "completes", failure_action="rollback")))
+    result = await Operation().wait(world.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
+    await asyncio.sleep(30)
+    assert backends(world) == {tasks_of(world, 1)[-1].id}
+    assert result.status == "failed"
+    assert "exited with code 0" in result.text
+    assert "code 0" in str(await world.api.cluster.status("shop"))
+
+
+@simulated
+async def test_a_server_that_keeps_exiting_is_not_advised_to_run_only_once(world: Pods) -> None:
+    """With `on-failure`, it would stay down, and its deploy would succeed."""
+    for service, is_advised in ((backend(1, "completes"), True), (published(backend(1, "completes")), False)):
+        result = await Operation().wait(world.api.stacks.wait(await world.submit(web=service), timeout_s=TIMEOUT_S))
+        assert "with code 0" in result.text
+        assert ("on-failure" in result.text) == is_advised
+        assert ("on-failure" in str(await world.api.cluster.status("shop"))) == is_advised
