@@ -211,6 +211,7 @@ def test_update_of_one_shot_service_completes() -> None:
     job.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     set_update_state(job, UpdateState.UPDATE_STATE_UPDATING)
     done = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
+    done.spec.CopyFrom(job.spec.task)
     _, change = rolling_update.decide(ServiceContext(job, [done], {}, 60_000))
     assert change is not None
     assert change.step == rolling_update.UpdateStep.COMPLETE
