@@ -81,3 +81,21 @@ def test_a_waiting_release_lets_the_stable_revision_move_and_can_be_withdrawn() 
         await world.finish()
 
     run(scenario())
+
+
+def test_a_volume_does_not_move_away_from_a_new_revision_that_has_taken_it() -> None:
+    """The stable revision may run on the target, but it does not start on data that a later one has written."""
+
+    async def scenario() -> None:
+        world = World(DATABASE)
+        await world.start()
+        await ops.Deploy().run(world)
+        await ops.Deploy(hurry=True).deploy(world, File(2, node="node0"))
+        await ops.Wait(2).run(world)
+        await ops.Pause().run(world)
+        assert await served(world) == [("node0", 2)]
+        assert "shop_web cannot run on node1" in (await ops.MoveVolume(1).attempt(world)).text
+        assert await served(world) == [("node0", 2)]
+        await world.finish()
+
+    run(scenario())

@@ -38,6 +38,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.backups.repositories import repository_of
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.revisions import has_fallback, waits_for_data
 from orch_model.services.standalone_runs import carry_over
@@ -149,8 +150,7 @@ class VolumeLocks:
         revision = copy_of(service)
         revision.spec_version = task.spec_version
         revision.spec.task.CopyFrom(task.spec)
-        is_stable_task = has_fallback(service) and task.spec_version == service.previous.spec_version
-        if not is_stable_task and not waits_for_data(service):
+        if not _keeps_placement(transaction, task, service, plan.target):
             revision.spec.task.placement.CopyFrom(service.spec.task.placement)
         new = task_states.new_task(revision, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
         new.target_task_id = new_ids.get(task.target_task_id, task.target_task_id)
@@ -230,6 +230,15 @@ class VolumeLocks:
     async def _write(self, plan: Plan, write: Callable[[Transaction], None]) -> None:
         with translate_errors(plan.what):
             await self._store.update(write, reason="transfer volume")
+
+
+def _keeps_placement(transaction: Transaction, task: Task, service: Service, target_id: str) -> bool:
+    """Returns whether a stopped task's replacement keeps its placement, instead of getting its service's latest."""
+    if waits_for_data(service):
+        return True
+    target = transaction.get(Node, target_id) or Node()
+    is_excluded = bool(first_violated(constraints_of(service.spec.task), target))
+    return has_fallback(service) and (is_excluded or task.spec_version == service.previous.spec_version)
 
 
 def _clear_unschedulable(transaction: Transaction, plan: Plan) -> None:

@@ -11,6 +11,7 @@ from orch_manager.control_loops.data_safety.copies import dependent_tasks
 from orch_manager.control_loops.data_safety.survey import Survey, may_run
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
+from orch_manager.releases.revision_choice import is_lost
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import member_examples
@@ -313,7 +314,9 @@ def _with_stable_placement(reader: StoreReader, tasks: Iterable[Task]) -> list[T
     for task in stable:
         service = reader.get(Service, task.service_id)
         if service and (len(serving_specs(service)) > 1 or waits_for_data(service)):
-            task.spec.placement.CopyFrom(service.previous.spec.task.placement)
+            # The stable revision does not return to a lost slot, so the task that is there must be able to follow.
+            current = reader.get(Task, task.id) if is_lost(task.slot, service) else None
+            task.spec.placement.CopyFrom((current.spec if current else service.previous.spec.task).placement)
             has_release = True
     return stable if has_release else []
 

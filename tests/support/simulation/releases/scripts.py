@@ -382,6 +382,14 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         MoveVolume(node=2),
         Deploy(),
     ),
+    "replaced-revision-follows-its-volume": (
+        Shape(replicas=1, order="stop-first", volume=True),
+        Deploy(),
+        Deploy(hurry=True),
+        Pause(),
+        Deploy(hurry=True, program="unplaceable"),
+        MoveVolume(node=2),
+    ),
     "manual-failover-with-two-managers": (
         Shape(replicas=1, order="stop-first", volume=True, standby=True, failover=True),
         Deploy(),
