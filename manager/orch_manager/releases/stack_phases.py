@@ -12,7 +12,9 @@ from orch_manager.state.reconcile_errors import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import desired_tasks
 from orch_model.services.releases import is_in_release
+from orch_model.services.revisions import is_stable
 from orch_model.services.rollouts import release_phase
 from orch_proto import objects_pb2 as objects
 from orch_proto.objects_pb2 import RolloutPhase, Service, Stack
@@ -73,6 +75,8 @@ class StackPhaseRecorder:
         phase = min(found, key=_WORST_FIRST.index, default=objects.ROLLOUT_PHASE_SUCCEEDED)
         if stack.current.atomic.HasField("failure") and is_open(stack):
             return  # The leader is about to roll the release back.
+        if stack.current.phase == objects.ROLLOUT_PHASE_FAILED and any(map(_is_unproven_at_zero, services)):
+            return  # Scaling to zero ends the crashes, but must not make the release a target for rollbacks.
         if stack.current.atomic.deadline_unix_ms and only_awaits_promotion(services):
             stack = copy_of(stack)
             stack.current.atomic.deadline_unix_ms = 0
@@ -93,6 +97,11 @@ def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
     """
     stack = reader.get(Stack, stack_id)
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
+
+
+def _is_unproven_at_zero(service: Service) -> bool:
+    """Returns whether a service of the release was scaled to zero before its latest revision had succeeded."""
+    return is_in_release(service) and service.scaled and desired_tasks(service) == 0 and not is_stable(service)
 
 
 def _set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:

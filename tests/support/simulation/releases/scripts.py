@@ -398,6 +398,16 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
     ),
     "rollback-of-a-routed-site-without-replicas": (Shape(route=True), Deploy(), Deploy(), Scale(0), RollBackStack()),
     "rollback-does-not-scale-to-zero": (Shape(), Deploy(), Scale(0), DeployWorker(), RollBackService()),
+    "failed-release-stays-failed-at-zero-replicas": (
+        Shape(replicas=3, failure_action="rollback", uses_defaults=True, health_check=False),
+        Deploy(program="crashes"),
+        Scale(0),
+        DeployWorker(),
+        Deploy(hurry=True),
+        Pause(),
+        Deploy(program="crashes late"),
+        Maintain(),
+    ),
     "predecessor-outlasts-a-manual-rollback": (
         Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
         Deploy(),
