@@ -30,7 +30,9 @@ from orch_proto.types_pb2 import CanaryStage, UpdateState
 _RETRY_SETTINGS: Final = frozenset({"update", "rollback", "listen_timeout_ms"})
 
 
-def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False) -> Service:
+def with_new_spec(
+    service: Service, spec: ServiceSpec, now_ms: int, *, is_rollback: bool = False, has_predecessor: bool = False
+) -> Service:
     """Returns a copy of a service that has a new spec, and whose rollout has been started, resumed or left alone.
 
     Every change to a spec goes through this function, whether it comes from a deploy, Docker's API or a rollback.
@@ -40,12 +42,14 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int, *, is_rollba
         spec: The new spec, which has already been admitted.
         now_ms: The time of the change, in Unix milliseconds.
         is_rollback: Whether `spec` is an earlier spec. A rollback has no canary stage and waits for no dependency.
+        has_predecessor: Whether the stack has a service that is pending removal, which this one may be replacing. An
+            untested first revision then does not become the target of a rollback.
     """
     if is_standalone(service):  # a container has no revisions
         return _with_changed_container(service, spec)
 
     spec = _without_canary_restarts(spec, service)
-    edited = revise(service, spec)
+    edited = revise(service, spec, has_predecessor=has_predecessor)
     if is_rollback and edited.revision != service.revision:
         mark_previous_rolled_back(edited)
     note_last_route(edited, service, now_ms)

@@ -40,12 +40,17 @@ from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST, Route
 _CARRIED_OVER: Final = effects.SETTINGS | {EFFECT_REROUTES}
 
 
-def revise(service: Service, spec: ServiceSpec) -> Service:
-    """Returns a copy of a service that has a new spec, with its revision numbers and previous revision updated."""
+def revise(service: Service, spec: ServiceSpec, *, has_predecessor: bool = False) -> Service:
+    """Returns a copy of a service that has a new spec, with its revision numbers and previous revision updated.
+
+    `has_predecessor` is explained in `changes.with_new_spec`.
+    """
     old = service.spec
     edited = copy_of(service)
     is_new_task_spec = not effects.is_same_task_spec(old, spec)
-    if is_new_task_spec and (_counts_as_succeeded(service) or _interrupts_rollback(service, spec)):
+    if is_new_task_spec and (
+        _counts_as_succeeded(service, has_predecessor=has_predecessor) or _interrupts_rollback(service, spec)
+    ):
         edited.stable_revision = service.revision
     has_succeeded = is_stable(service) or _is_monitored(service)
     is_settled = has_succeeded and not has_unfinished_update(service)
@@ -110,7 +115,7 @@ def _is_monitored(service: Service) -> bool:
     return service.rollout.phase == ROLLOUT_PHASE_MONITORING and desired_tasks(service) != 0
 
 
-def _counts_as_succeeded(service: Service) -> bool:
+def _counts_as_succeeded(service: Service, *, has_predecessor: bool) -> bool:
     """Returns whether a new revision that is replaced during its evaluation still becomes the stable revision."""
     if is_stopped(service):
         return False  # it may never have had a task
@@ -118,8 +123,9 @@ def _counts_as_succeeded(service: Service) -> bool:
         return True  # All its tasks have passed monitoring, and Docker's client has reported success.
     if sidecar_target(service.spec.task) and pod_revision(service):
         return False  # it may have come with a new revision, and must not enter the stable pods
-    if service.rollout.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports):
-        return False  # The service whose routes it takes over still provides the stable revision.
+    takes_over = service.rollout.evaluation.old_service_id or any(each.is_pending for each in service.routes_and_ports)
+    if has_predecessor or takes_over:
+        return False  # The service that it replaces, or whose routes it takes over, still provides the stable revision.
     is_first = not service.HasField("previous") or effects.is_same_task_spec(service.previous.spec, service.spec)
     # Swarm's clients create a service, update it at once, and expect to be able to roll back.
     has_failed = service.rollout.phase in (ROLLOUT_PHASE_FAILED, ROLLOUT_PHASE_PAUSED)

@@ -518,7 +518,13 @@ class DeploymentPlanner:
         self._result.changes[-1].remark = "no longer pending removal"
 
     def _change_service(self, current: Service, spec: ServiceSpec) -> None:
-        edited = with_new_spec(current, spec, self._now_ms, is_rollback=self._restored is not None)
+        edited = with_new_spec(
+            current,
+            spec,
+            self._now_ms,
+            is_rollback=self._restored is not None,
+            has_predecessor=self._has_pending_removal,
+        )
         if is_paused_by_failure(edited):
             edited, _ = with_update_resumed(edited, self._now_ms)
         self._review(edited)
@@ -535,6 +541,11 @@ class DeploymentPlanner:
         if replaces:
             self._replaced.add(spec.annotations.name)
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+
+    @cached_property
+    def _has_pending_removal(self) -> bool:
+        """Whether an earlier deploy has pruned a service that still runs, and that this one does not take back."""
+        return any(service.is_pending_removal for service in self._undeclared())
 
     def _review(self, edited: Service) -> None:
         """Handles the problems that a service had before this deploy, and that the deploy does not resolve.

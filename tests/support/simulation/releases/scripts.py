@@ -396,6 +396,13 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         RemoveNode(node=2),
         Partition(120, FailOver()),
     ),
+    "advice-after-a-renamed-site-was-replaced-untested": (
+        Shape(),
+        Deploy(),
+        Deploy(hurry=True, program="crashes", rename=True),
+        Deploy(program="crashes"),
+        FollowAdvice(),
+    ),
     "rollback-of-a-routed-site-without-replicas": (Shape(route=True), Deploy(), Deploy(), Scale(0), RollBackStack()),
     "rollback-does-not-scale-to-zero": (Shape(), Deploy(), Scale(0), DeployWorker(), RollBackService()),
     "failed-release-stays-failed-at-zero-replicas": (
