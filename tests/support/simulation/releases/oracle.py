@@ -110,11 +110,24 @@ class Story:
         has_succeeded = "succeeded" in first.before.history.values()
         return has_succeeded and any(each.service == f"shop_{file.name}" for each in first.before.good_sites)
 
+    def _kept_count(self, file: File) -> int:
+        """Returns the count to which the user has scaled a file's site, or 0 if a deploy has set another since.
+
+        A rollback keeps that count, and so does a deploy if the site is autoscaled.
+        """
+        count = 0
+        for step in (each for each in self.steps if each.file.name == file.name):
+            if isinstance(step.operation, ops.Scale) and step.did(ops.Scale):
+                count = step.operation.replicas
+            elif step.result.stack_release and not (step.result.restored or self.shape.autoscale):
+                count = 0
+        return count
+
     def runs(self, file: File) -> bool:
         """Returns whether the site runs, and all its tasks are those of a file."""
         sites = self.now.of("site")
         is_under_load = self.shape.autoscale and self.world.requests_per_s > ops.Visit().requests_per_s
-        wanted = max(self.counts) if is_under_load else min(self.counts)
+        wanted = max(self.counts) if is_under_load else max(min(self.counts), self._kept_count(file))
         if self.shape.one_per_node and wanted > len(self.world.usable_nodes):
             # The release cannot succeed without all its replicas, so a renamed site's predecessor stays.
             sites = [each for each in sites if each.service == f"shop_{file.name}"]

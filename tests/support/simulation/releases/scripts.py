@@ -403,6 +403,13 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes"),
         FollowAdvice(),
     ),
+    "rollback-keeps-more-replicas-than-fit": (
+        Shape(replicas=3, one_per_node=True, migration="job", waits=False),
+        Deploy(),
+        Scale(4),
+        Deploy(migration="fails late", rename=True),
+        RollBackStack(),
+    ),
     "rollback-of-a-routed-site-without-replicas": (Shape(route=True), Deploy(), Deploy(), Scale(0), RollBackStack()),
     "rollback-does-not-scale-to-zero": (Shape(), Deploy(), Scale(0), DeployWorker(), RollBackService()),
     "failed-release-stays-failed-at-zero-replicas": (
