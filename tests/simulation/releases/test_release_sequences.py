@@ -11,6 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases.machine import Releases
+from support.simulation.releases.operations import Wait
 from support.simulation.releases.player import play
 from support.simulation.releases.scripts import SCRIPTS
 
@@ -20,6 +21,13 @@ from support.simulation.releases.scripts import SCRIPTS
 def test_a_fixed_fault_stays_fixed(name: str) -> None:
     """Every invariant holds throughout the script."""
     play(*SCRIPTS[name])
+
+
+@pytest.mark.slow
+def test_a_crashing_replica_without_room_does_not_block_an_update() -> None:
+    """The update completes without that replica, so the autoscaler may remove it, and the release succeeds."""
+    story = play(*SCRIPTS["update-of-a-crashing-site-with-more-replicas-than-fit"], Wait(660))
+    assert story.now.history[3] == "succeeded"
 
 
 @pytest.mark.parametrize(

@@ -86,9 +86,9 @@ def _first_batch_end_ms(slots: Slots) -> int:
 def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
     """Counts the slots whose task cannot be scheduled for reasons that have nothing to do with the update.
 
-    The update does not wait for that many slots. They are outdated slots, newly added slots, and slots whose node was
-    lost or drained meanwhile. A slot counts only if a task with the same placement rules and reservations is running,
-    which shows that the cluster merely lacks room.
+    The update does not wait for that many slots. They are outdated slots, newly added slots, slots whose old task was
+    down anyway, and slots whose node was lost or drained meanwhile. A slot counts only if a task with the same
+    placement rules and reservations is running, which shows that the cluster merely lacks room.
     """
     if not any(map(is_unplaced, slots.context.tasks)):
         return 0
@@ -104,7 +104,9 @@ def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
         last = task_states.newest(task for task in slots.all[slot] if task.node_id)
         if last is None:
             return True
-        return is_tried and not last.replaced_for and bool(eviction_of(last, slots.context).reason)
+        was_down = not belongs_to(last, slots.service) and (has_crashed(last) or not last.running_since_unix_ms)
+        was_evicted = not last.replaced_for and bool(eviction_of(last, slots.context).reason)
+        return is_tried and (was_down or was_evicted)
 
     blameless = {*outdated, *filter(has_no_node_to_return_to, slots.live)}
     return sum(all(map(lacks_only_room, slots.live[slot])) for slot in blameless)

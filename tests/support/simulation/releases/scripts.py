@@ -410,6 +410,13 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(migration="fails late", rename=True),
         RollBackStack(),
     ),
+    "update-of-a-crashing-site-with-more-replicas-than-fit": (
+        Shape(one_per_node=True, route=True, autoscale=True),
+        Deploy(),
+        Deploy(program="crashes", rename=True),
+        Scale(4),
+        Deploy(),
+    ),
     "rollback-of-a-routed-site-without-replicas": (Shape(route=True), Deploy(), Deploy(), Scale(0), RollBackStack()),
     "rollback-does-not-scale-to-zero": (Shape(), Deploy(), Scale(0), DeployWorker(), RollBackService()),
     "failed-release-stays-failed-at-zero-replicas": (
