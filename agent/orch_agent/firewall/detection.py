@@ -71,10 +71,19 @@ def _nftables_firewalls(*, uses_mark: bool) -> Iterator[Firewall]:
             continue
         elif _UFW_CHAINS & names[family_name, table]:
             yield Ufw("ufw", chains, accepts_mark)
-        elif is_from_iptables and is_installed(program):
+        elif is_from_iptables and _reads_filter_table(program):
             yield Iptables(program, chains, accepts_mark, 6 if family_name == "ip6" else 4)
         else:
             yield NftTable(f"table {family_name} {table} of nftables", chains, accepts_mark, family_name, table)
+
+
+def _reads_filter_table(program: str) -> bool:
+    """Returns whether iptables is installed and understands its table, which it may not if nft has written rules."""
+    try:
+        run_command(f"{program} -w -S")
+    except FirewallCommandFailed:
+        return False
+    return True
 
 
 def _by_hook(listed_chains: list[ListedChain]) -> _Chains:
