@@ -147,7 +147,8 @@ class RuntimeNode:
     def output(self, container_id: str, stream: str = "") -> str:
         """Returns a container's output."""
         path = self.log_path(container_id)
-        records = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        # The runtime may be in the middle of writing the last line.
+        records = [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
         return "".join(record["log"] for record in records if stream in ("", record["stream"]))
 
     def run_to_completion(

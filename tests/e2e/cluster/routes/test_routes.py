@@ -165,7 +165,9 @@ def test_a_canary_gets_its_share_and_its_errors_are_counted_apart(lab: Lab) -> N
     web = partial(service, "canary.example.com", replicas=3, canary={"replicas": 1, "traffic": "10%"})
     lab.deploy("canary", web=web())
     sites = lab.sites("canary.example.com")
-    lab.deploy("canary", web=web() | {"environment": {"VERSION": "2", "STATUS": "500"}})
+    failing = web() | {"environment": {"VERSION": "2", "STATUS": "500"}}
+    failing["deploy"]["update_config"]["failure_action"] = "pause"
+    lab.deploy("canary", web=failing)
 
     counts = Counter[int]()
     with ExitStack() as stack:
