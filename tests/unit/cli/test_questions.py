@@ -47,9 +47,12 @@ def test_a_command_asks_before_it_connects(line: str, tmp_path: Path, capsys: py
 
 
 def test_short_flags_mean_the_same_everywhere() -> None:
-    """Every ``--yes`` has ``-y``, and every ``--force`` has ``-f``, except where Docker's has none."""
+    """Every ``--yes`` has ``-y``, and every ``--force`` has ``-f``, except where Docker's has none.
+
+    A deploy has no ``-f`` either, because users of Compose would write ``orch deploy -f FILE`` and force it by mistake.
+    """
     for group, name, parser in describe_commands(shortcuts=False)[1]:
         actions = parser._option_string_actions
         for short, long in (("-y", "--yes"), ("-f", "--force")):
-            if long in actions and (group, name) != ("service", "update"):
+            if long in actions and (group, name) not in (("service", "update"), ("stack", "deploy")):
                 assert actions.get(short) is actions[long], (group, name)
