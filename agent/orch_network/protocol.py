@@ -206,7 +206,7 @@ class Service(Value, frozen=True):
     #: Whether the network is merely shared with the service's stack. This limits the DNS names by which other stacks
     #: resolve the service (see `dns.zone`).
     guest: bool = False
-    #: The tasks that are not healthy yet. Only their own names, such as a slot's name or a hostname, resolve to them.
+    #: The tasks that are not healthy yet. `dns.zone` says which names resolve to them.
     starting: Annotated[tuple[Endpoint, ...], Meta(max_length=limits.MAX_ENDPOINTS)] = ()
     #: A number that the agent sets with every change, so that it can tell later whether this copy is up to date.
     version: Version = 0

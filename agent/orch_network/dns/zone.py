@@ -3,7 +3,7 @@
 A service called ``web`` has these names::
 
     web, and its aliases    the VIP, or all endpoints in dnsrr mode
-    tasks.web               all endpoints
+    tasks.web               all endpoints, or the starting tasks while there is none
     2.web                   the endpoint in slot 2
     HOSTNAME                the endpoint with that alias
     NAME.NETWORK            any of the above on a specific network
@@ -89,8 +89,9 @@ class _Records:
         self._suffix = suffix
 
     @cached_property
-    def healthy(self) -> Addresses:
-        return _merge(map(_addresses_of, self.service.endpoints))
+    def tasks(self) -> Addresses:
+        """The answer for ``tasks.NAME``. A clustered program may need it before it can become ready."""
+        return _merge(map(_addresses_of, self.service.endpoints or self.service.starting))
 
     @cached_property
     def balanced(self) -> Addresses:
@@ -204,7 +205,7 @@ class Zone:
             if key in records.names:
                 yield records.balanced
             elif key.removeprefix("tasks.") in records.names:
-                yield records.healthy
+                yield records.tasks
             else:
                 yield from map(_addresses_of, endpoints[records.service.id])
 

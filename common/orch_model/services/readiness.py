@@ -152,8 +152,7 @@ def overdue_error(ports: Sequence[int], timeout_ms: int) -> str:
     """Returns the error of a task that has not opened some required ports in time."""
     return (
         f"it did not listen on {describe_ports(ports)} within {format_duration_ms(timeout_ms)}; check the port and "
-        "that it binds to 0.0.0.0, or raise x-orch.listen_timeout (set it to 0 if the task must find itself in "
-        "tasks.SERVICE before it listens)"
+        "that it binds to 0.0.0.0, or raise x-orch.listen_timeout"
     )
 
 

@@ -41,9 +41,15 @@ def test_own_names_resolve_at_once(name: str) -> None:
 
 def test_balanced_names_wait() -> None:
     """No client of the service is sent to a task that is not healthy."""
-    assert resolve(STARTING, "tasks.db") == resolve(replace(STARTING, vip=""), "db") == []
+    assert resolve(replace(STARTING, vip=""), "db") == []
     assert zone.srv_targets([zone_of(STARTING)], "_80._tcp.db") == ()
     assert not backends(STARTING)
+
+
+def test_peers_find_each_other_before_any_is_ready() -> None:
+    """A clustered program may look up ``tasks.db`` before it listens. Once a task is ready, only ready ones count."""
+    assert resolve(STARTING, "tasks.db") == [NEW]
+    assert resolve(replace(STARTING, endpoints=(Endpoint("old", 2, OLD),)), "tasks.db") == [OLD]
 
 
 def test_a_healthy_task_keeps_the_names_that_it_shares() -> None:
@@ -56,7 +62,7 @@ def test_a_healthy_task_keeps_the_names_that_it_shares() -> None:
 def test_a_hostname_that_is_the_services_name_leads_to_the_task() -> None:
     """The name keeps its VIP, which falls back on starting tasks only while none is healthy."""
     named = replace(STARTING, starting=(Endpoint("new", 1, NEW, ("DB",)),))
-    assert (resolve(named, "db"), backends(named), resolve(named, "tasks.db")) == ([VIP], {NEW}, [])
+    assert (resolve(named, "db"), backends(named)) == ([VIP], {NEW})
     assert resolve(replace(named, vip=""), "db") == [NEW]
     assert backends(replace(named, endpoints=(Endpoint("old", 1, OLD, ("db",)),))) == {OLD}
 
