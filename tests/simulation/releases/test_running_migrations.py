@@ -83,7 +83,7 @@ async def migrating(kind: str, *, atomic_timeout_ms: int = 0) -> AsyncIterator[C
 @of_each_kind
 @pytest.mark.parametrize("result", [task_states.COMPLETE, task_states.FAILED], ids=["completes", "is killed"])
 def test_the_next_run_starts_when_the_running_one_has_ended(kind: str, result: TaskState.ValueType) -> None:
-    """Of the releases that queue up, only the last one runs, and the dependant waits for that run."""
+    """Of the releases that queue up, only the last one runs, and the dependent service waits for that run."""
 
     async def scenario() -> None:
         async with migrating(kind) as cluster:
@@ -196,7 +196,7 @@ def test_a_rollback_waits_for_a_running_migration(kind: str, how: str) -> None:
 def test_no_new_revision_starts_on_a_migration_that_was_rolled_back(
     kind: str, way_out: str, *, has_failed: bool, run_jobs: bool
 ) -> None:
-    """The dependant waits until the migration is deployed again, or until the whole stack is rolled back."""
+    """The dependent service waits until the migration is deployed again, or until the whole stack is rolled back."""
 
     async def scenario() -> None:
         async with migrating(kind) as cluster:
@@ -232,7 +232,7 @@ def test_no_new_revision_starts_on_a_migration_that_was_rolled_back(
 @of_each_kind
 @pytest.mark.parametrize("name", ["shop_migrate", "shop_web"])
 def test_a_new_label_does_not_end_the_wait_for_a_rolled_back_migration(kind: str, name: str) -> None:
-    """Nor does a restart of the dependant."""
+    """Nor does a restart of the dependent service."""
 
     async def scenario() -> None:
         async with migrating(kind) as cluster:
