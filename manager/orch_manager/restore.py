@@ -15,16 +15,16 @@ from pathlib import Path
 from orch_consensus.datastore import Member, term_after_restore
 from orch_consensus.errors import StateUnsupported
 from orch_manager import datastores
-from orch_manager.backups.restored_state import pause_backups, remove_nodes
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
 from orch_manager.state.autolock import current_key
-from orch_manager.state.volume_copies import DIVERGED, STALE
+from orch_manager.state.volumes.copies import DIVERGED, STALE
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import snapshot_writer
 from orch_manager.store.tables import State
 from orch_manager.upgrade.schema_migration import read_migrated
+from orch_manager.volumes.backups.restored_state import pause_backups, remove_nodes
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import Cluster, Node, VolumeCopy

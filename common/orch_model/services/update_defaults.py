@@ -2,7 +2,7 @@
 
 A deploy infers ``order: start-first`` and ``failure_action: rollback`` for a service that can safely run twice. It
 stores them as ordinary settings, and `ServiceSpec.inferred` records which ones the user did not write. The manager
-decides which services qualify, in `orch_manager.api.stacks.update_defaults`.
+decides which services qualify, in `orch_manager.stacks.update_defaults`.
 """
 
 from __future__ import annotations

@@ -7,9 +7,9 @@ bypass fencing, which blocks their traffic when their node's lease expires.
 from __future__ import annotations
 
 from orch_manager.state.pods import pod_services
-from orch_manager.state.protection import has_enough_managers, policies_of
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import volume_sources
+from orch_manager.state.volumes.copies import volume_sources
+from orch_manager.state.volumes.protection import has_enough_managers, policies_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.fences import fence_bypass
 from orch_model.services.modes import mention

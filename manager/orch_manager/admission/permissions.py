@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from orch_manager.state import queries
 from orch_manager.state.owners import OWNED_KINDS, all_teams, may_join, owner_by_name, owner_of, team_of
 from orch_manager.state.queries import label_of, name_of
-from orch_manager.state.volume_copies import volume_sources
+from orch_manager.state.volumes.copies import volume_sources
 from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader
 from orch_model.access.confinement import escalations

@@ -14,11 +14,11 @@ from orch_manager.control_loops.scheduler.filters import Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.control_loops.scheduler.volume_affinity import broken_rule
 from orch_manager.state import task_states
-from orch_manager.state.backups import volumes_by_record
 from orch_manager.state.pods import pod_services
-from orch_manager.state.protection import policies_of
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import CURRENT, copies_of, current_copies, node_name, volume_sources
+from orch_manager.state.volumes.backups import volumes_by_record
+from orch_manager.state.volumes.copies import CURRENT, copies_of, current_copies, node_name, volume_sources
+from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState

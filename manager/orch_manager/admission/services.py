@@ -42,7 +42,7 @@ from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
-from orch_manager.state.volume_options import inherit_drivers, restore_passwords
+from orch_manager.state.volumes.options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services.canary import written_volume

@@ -13,12 +13,12 @@ from orch_manager.admission import validation
 from orch_manager.admission.failovers import check_fence, check_new_failover
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
-from orch_manager.state.backups import settings_of, volumes_by_record
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.pods import pod_services
-from orch_manager.state.protection import policies_of
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import CURRENT, copies_of, node_name, require_room, volume_sources
+from orch_manager.state.volumes.backups import settings_of, volumes_by_record
+from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name, require_room, volume_sources
+from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction

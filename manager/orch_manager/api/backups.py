@@ -9,17 +9,17 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_name_visible, out_of_scope
-from orch_manager.backups import records
-from orch_manager.backups.operations import BackupOperations, warning_of
-from orch_manager.backups.runner import BackupRunner
-from orch_manager.backups.steps import BackupSteps
-from orch_manager.backups.target import TargetChanges
 from orch_manager.clock import Clock
-from orch_manager.state.volume_copies import has_current_copy
+from orch_manager.state.volumes.copies import has_current_copy
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.volumes.backups import records
+from orch_manager.volumes.backups.operations import BackupOperations, warning_of
+from orch_manager.volumes.backups.runner import BackupRunner
+from orch_manager.volumes.backups.steps import BackupSteps
+from orch_manager.volumes.backups.target import TargetChanges
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_model.status.backup_problems import is_overdue

@@ -16,7 +16,6 @@ from orch_consensus.datastore import Suffrage
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api import datastore_health
 from orch_manager.api.backups import troubled_records
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_name_visible, is_visible
 from orch_manager.ca.users import expiring_users
 from orch_manager.clock import Clock
@@ -26,13 +25,14 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import queries
-from orch_manager.state.btrfs_volumes import btrfs_copies, troubled_volumes
 from orch_manager.state.census import Census
 from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.state.reconcile_errors import objects_with_reconcile_error
 from orch_manager.state.unsuitable_networks import nodes_needing_wireguard, unsuitable_networks
-from orch_manager.state.volume_copies import CURRENT, LOST, has_current_copy, known_state
+from orch_manager.state.volumes.btrfs import btrfs_copies, troubled_volumes
+from orch_manager.state.volumes.copies import CURRENT, LOST, has_current_copy, known_state
 from orch_manager.store.access_rules import forward_auth_targets
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
 from orch_model.nodes import node_problems, node_status

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.authorization.scope import rechecked
 from orch_manager.errors import translate_errors
-from orch_manager.state.logins import CLUSTER, find_owner, login_id, write_logins
+from orch_manager.state.logins import CLUSTER, check_logins, find_owner, login_id, write_logins
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
@@ -16,18 +16,7 @@ from orch_manager.store.transaction import Transaction
 from orch_proto.control_pb2 import LoginSummary, RemoveLoginRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Login, Service, Stack
-from orch_rpc.errors import InvalidArgument, NotFound
-
-
-def check_logins(logins: Iterable[RegistryLogin], what: str) -> None:
-    """Validates registry logins. Raises InvalidArgument unless each has a registry host and credentials."""
-    for login in logins:
-        is_host = login.registry and "/" not in login.registry and login.registry.isprintable()
-        if not is_host:
-            raise InvalidArgument(what, "a login does not name a valid registry", "use HOST or HOST:PORT")
-        if not (login.identity_token or (login.username and login.password)):
-            advice = "give a user name and a password, or an identity token"
-            raise InvalidArgument(what, f"the login for {login.registry} is incomplete", advice)
+from orch_rpc.errors import NotFound
 
 
 async def set_login(store: Store, login: RegistryLogin) -> None:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 
-from orch_manager.api.threads import in_thread
 from orch_manager.api.usage import drop_foreign_usage
-from orch_manager.api.volume_calls import VolumeCalls
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import filter_for_team
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.state.logins import add_credentials
 from orch_manager.state.routes import is_ingress
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
+from orch_manager.volumes.calls import VolumeCalls
 from orch_model.nodes import REPEATABLE_CALLS
 from orch_proto.control_pb2 import CallNodesRequest, CallNodesResponse
 from orch_proto.node_pb2 import NodeCall, UsageCall

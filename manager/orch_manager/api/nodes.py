@@ -12,7 +12,7 @@ from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles
 from orch_manager.state import task_states
 from orch_manager.state.node_names import check_node_name, set_node_message
-from orch_manager.state.queries import should_be_manager
+from orch_manager.state.task_states import should_be_manager
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.upgrade.checks import check_manager_version

@@ -11,10 +11,10 @@ import re
 from typing import Final
 from urllib.parse import urlsplit
 
-from orch_manager.api.stacks.membership import current_author
 from orch_manager.clock import IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.notifications.notifier import NOTIFICATIONS_ID, Notifier
+from orch_manager.stacks.membership import current_author
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.limits import STACK_NAME

@@ -24,20 +24,21 @@ from orch_manager.api.object_checks import (
     check_name_is_free,
 )
 from orch_manager.api.references import check_not_removed, dependent_services, removal_obstacle
-from orch_manager.api.stacks import pruning
-from orch_manager.api.stacks.history import RequestOrigin
-from orch_manager.api.stacks.membership import StackMembership
-from orch_manager.api.stacks.specs import without_labels, without_tunables
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pod_revisions import join_pod
+from orch_manager.stacks import pruning
+from orch_manager.stacks.history import RequestOrigin
+from orch_manager.stacks.membership import StackMembership
+from orch_manager.stacks.specs import without_labels, without_tunables
 from orch_manager.state.containers import remove_container
 from orch_manager.state.objects import find_ingress
 from orch_manager.state.owners import owner_of, owner_of_new
-from orch_manager.state.queries import name_of, should_be_manager
+from orch_manager.state.queries import name_of
+from orch_manager.state.task_states import should_be_manager
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.transaction import Transaction
 from orch_model.network.ingress import ingress_network, uses_ingress

@@ -20,8 +20,6 @@ from orch_manager.admission.volume_policies import (
     policy_labels,
     write_policy_labels,
 )
-from orch_manager.api.logins import check_logins
-from orch_manager.api.node_data import apply_availability, check_node_removal, lost_volumes
 from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, removal_problem
 from orch_manager.api.object_checks import (
     check_spec,
@@ -31,12 +29,6 @@ from orch_manager.api.object_checks import (
 from orch_manager.api.object_writes import admit_new, replace_spec, write_removal
 from orch_manager.api.service_changes import restart_or_rollback_spec, with_requested_run, write_scales, write_spec
 from orch_manager.api.service_preparation import prepare_service
-from orch_manager.api.stacks.history import RequestOrigin
-from orch_manager.api.stacks.images import check_restorable
-from orch_manager.api.stacks.membership import StackMembership, current_author
-from orch_manager.api.stacks.snapshots import declaration
-from orch_manager.api.stacks.write_plans import plan_write
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
@@ -47,13 +39,20 @@ from orch_manager.releases.pauses import with_update_paused, with_update_running
 from orch_manager.releases.pod_revisions import Member, rollbacks_of_mates
 from orch_manager.releases.pods import steered_service
 from orch_manager.releases.promotion import with_requested_promotion
+from orch_manager.stacks.history import RequestOrigin
+from orch_manager.stacks.images import check_restorable
+from orch_manager.stacks.membership import StackMembership, current_author
+from orch_manager.stacks.snapshots import declaration
+from orch_manager.stacks.write_plans import plan_write
 from orch_manager.state.image_platforms import with_platforms_of
-from orch_manager.state.logins import write_logins
+from orch_manager.state.logins import check_logins, write_logins
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import kind_of, label_of, name_of
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import PendingState, Transaction
+from orch_manager.volumes.node_data import apply_availability, check_node_removal, lost_volumes
 from orch_model.services.modes import is_standalone
 from orch_model.services.update_verbs import UpdateVerb
 from orch_proto.control_pb2 import (

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.authorization.scope import rechecked
@@ -22,7 +21,8 @@ from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import node_name
+from orch_manager.state.volumes.copies import node_name
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction

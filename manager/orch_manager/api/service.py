@@ -20,14 +20,7 @@ from orch_manager.api.notification_receivers import ReceiverApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.rebalance import rebalance
 from orch_manager.api.service_status import watch_service_status
-from orch_manager.api.stacks.membership import current_author
-from orch_manager.api.stacks.rollback import diff
-from orch_manager.api.stacks.service import StackApi
-from orch_manager.api.stacks.volumes import StackVolumeApi
 from orch_manager.api.streams import StreamApi
-from orch_manager.api.threads import in_thread
-from orch_manager.api.volume_calls import VolumeCalls
-from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.api.watching import watch
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
@@ -37,13 +30,20 @@ from orch_manager.errors import translate_errors
 from orch_manager.events.reader import EventReader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.route_certificates.issuer import Issuer
+from orch_manager.stacks.membership import current_author
+from orch_manager.stacks.rollback import diff
+from orch_manager.stacks.service import StackApi
+from orch_manager.stacks.volumes import StackVolumeApi
 from orch_manager.state.autolock import current_key, format_key
-from orch_manager.state.backups import settings_of
 from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.task_states import last_placed
 from orch_manager.state.traffic import TrafficTable
+from orch_manager.state.volumes.backups import settings_of
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.teams.calls import list_teams, remove_team, set_team
+from orch_manager.volumes.calls import VolumeCalls
+from orch_manager.volumes.operations.service import VolumeTransferApi
 from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.services.modes import is_standalone
 from orch_proto import backups_pb2

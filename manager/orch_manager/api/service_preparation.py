@@ -21,21 +21,21 @@ from orch_manager.admission.volume_policies import (
 from orch_manager.api.object_checks import (
     check_name_is_free,
 )
-from orch_manager.api.stacks.image_volumes import read_image_volumes
-from orch_manager.api.stacks.images import apply_pins, pins_of, resolve_images
-from orch_manager.api.stacks.platform_lookup import PlatformLookup
-from orch_manager.api.stacks.route_ports import read_exposed_ports, set_route_ports
-from orch_manager.api.stacks.update_defaults import review_inferred_settings
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.image_scope import drop_chosen_pins
 from orch_manager.authorization.lookup import resolve
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.stacks.image_volumes import read_image_volumes
+from orch_manager.stacks.images import apply_pins, pins_of, resolve_images
+from orch_manager.stacks.platform_lookup import PlatformLookup
+from orch_manager.stacks.route_ports import read_exposed_ports, set_route_ports
+from orch_manager.stacks.update_defaults import review_inferred_settings
 from orch_manager.state.image_platforms import set_platforms
 from orch_manager.state.logins import CLUSTER, credentials_for
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import owner_of_new, stack_label
 from orch_manager.state.queries import name_of
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_model.images.image_mounts import all_images
 from orch_model.services.effects import is_same_task_spec

@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.service_status.reports import Reporter
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_proto.control_pb2 import ServiceStatusReport, ServiceStatusRequest
 from orch_proto.objects_pb2 import Node, Service, Task

@@ -9,7 +9,6 @@ from typing import Any
 
 from orch_manager.api.log_stream import LogStream
 from orch_manager.api.log_targets import LogTargets
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.scope import check_again
@@ -20,6 +19,7 @@ from orch_manager.state.image_sources import record_source
 from orch_manager.state.logins import add_credentials
 from orch_manager.state.owners import team_of
 from orch_manager.state.queries import name_of
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_model.nodes import FILE_CALLS
 from orch_model.services.constraints import first_violated

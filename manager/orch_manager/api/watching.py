@@ -9,10 +9,10 @@ from operator import itemgetter
 from typing import Final
 
 from orch_manager.api.listing import view_of
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.ownership import is_visible, visible_matches
 from orch_manager.state.queries import candidates, kind_of
 from orch_manager.store.changes import Action
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.schema import API_KINDS, Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync

@@ -19,9 +19,9 @@ from orch_consensus.errors import ConsensusError
 from orch_consensus.quorum import MemberStatus
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.session import AgentSession
-from orch_manager.state.protection import has_enough_managers, policies_of
 from orch_manager.state.task_states import node_is_up
-from orch_manager.state.volume_copies import CURRENT, copy_on, is_usable, known_state, node_name
+from orch_manager.state.volumes.copies import CURRENT, copy_on, is_usable, known_state, node_name
+from orch_manager.state.volumes.protection import has_enough_managers, policies_of
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store

@@ -13,7 +13,7 @@ from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import has_unavailable_volume
+from orch_manager.state.volumes.copies import has_unavailable_volume
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.canary import has_canary

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.state import job_starts, task_states
-from orch_manager.state.volume_copies import has_started, has_unavailable_volume, local_volumes, record_starts
+from orch_manager.state.volumes.copies import has_started, has_unavailable_volume, local_volumes, record_starts
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction

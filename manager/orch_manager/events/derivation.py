@@ -14,7 +14,7 @@ from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.owners import owner_of
 from orch_manager.state.queries import labels_of, name_of
-from orch_manager.state.volume_copies import DIVERGED, LOST, REPLACED
+from orch_manager.state.volumes.copies import DIVERGED, LOST, REPLACED
 from orch_manager.store.changes import Committed, Event
 from orch_manager.store.schema import API_KINDS, SCHEMA, StoreObject
 from orch_model.access.teams import name_owner

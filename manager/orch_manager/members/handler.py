@@ -15,7 +15,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles
 from orch_manager.state.autolock import current_key
-from orch_manager.state.queries import should_be_manager
+from orch_manager.state.task_states import should_be_manager
 from orch_manager.store.store import Store
 from orch_manager.upgrade.checks import check_manager_version
 from orch_proto import defaults

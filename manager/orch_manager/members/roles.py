@@ -5,7 +5,7 @@ from __future__ import annotations
 from orch_consensus.datastore import Datastore
 from orch_manager.datastores import datastore_access
 from orch_manager.members.view import MemberView, members_of
-from orch_manager.state.queries import should_be_manager
+from orch_manager.state.task_states import should_be_manager
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
 

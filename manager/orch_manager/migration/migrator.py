@@ -17,7 +17,8 @@ from orch_manager.datastores import datastore_access, new_raft_id
 from orch_manager.dispatcher.leases import Leases
 from orch_manager.errors import translate_errors
 from orch_manager.migration.participant import POLL_S, NoAnswer, Participant
-from orch_manager.state.queries import name_of, should_be_manager
+from orch_manager.state.queries import name_of
+from orch_manager.state.task_states import should_be_manager
 from orch_manager.store.store import Store
 from orch_proto import control_pb2 as control
 from orch_proto import defaults

@@ -18,11 +18,11 @@ from orch_consensus.errors import DatastoreFull
 from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
-from orch_manager.state.btrfs_volumes import btrfs_copies, protection_of
 from orch_manager.state.census import NO_TASKS, Census
 from orch_manager.state.queries import name_of
 from orch_manager.state.reconcile_errors import objects_with_reconcile_error
-from orch_manager.state.volume_copies import node_name
+from orch_manager.state.volumes.btrfs import btrfs_copies, protection_of
+from orch_manager.state.volumes.copies import node_name
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.broker import Relay, RelayBroker
-from orch_manager.state.volume_copies import node_name
+from orch_manager.state.volumes.copies import node_name
 from orch_proto import defaults
 from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayInput, RelayOutput, VolumeReport
 from orch_rpc.errors import FailedPrecondition, Unavailable, from_call_error

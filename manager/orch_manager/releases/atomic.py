@@ -1,6 +1,6 @@
 """Decides whether an atomic release has failed, and which service is to blame.
 
-An atomic release (``orch deploy --atomic``) succeeds as a whole, or `api.stacks.atomic` rolls back the whole stack.
+An atomic release (``orch deploy --atomic``) succeeds as a whole, or `stacks.atomic` rolls back the whole stack.
 """
 
 from __future__ import annotations

@@ -6,11 +6,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from orch_manager.api.threads import in_thread
 from orch_manager.authorization.lookup import find_for_audit
 from orch_manager.authorization.ownership import resolve_team
 from orch_manager.authorization.scope import TeamScope
 from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
+from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import ServerPolicy

@@ -22,20 +22,10 @@ from orch_manager.api.nodes import NodeRules
 from orch_manager.api.notification_receivers import ReceiverApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.service import ControlService
-from orch_manager.api.stacks.atomic import AtomicRollbacks
-from orch_manager.api.stacks.membership import requesting_user
-from orch_manager.api.stacks.service import StackApi
 from orch_manager.api.streams import StreamApi
-from orch_manager.api.volume_calls import VolumeCalls
-from orch_manager.api.volume_inventory import VolumeInventory
-from orch_manager.api.volume_transfers.planning import suitable_targets
-from orch_manager.api.volume_transfers.service import VolumeTransferApi
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
-from orch_manager.backups.operations import BackupOperations
-from orch_manager.backups.runner import BackupRunner
-from orch_manager.backups.steps import BackupSteps
 from orch_manager.ca.revocation import CertificateCheck
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
@@ -73,14 +63,24 @@ from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.server.policy import ManagerPolicy
 from orch_manager.server.readiness import ProblemFile, StateRequired, wait_for_state
-from orch_manager.standbys.cleaner import SnapshotCleaner
-from orch_manager.standbys.failovers import AutomaticFailovers
-from orch_manager.standbys.runner import StandbyParts, keep_standbys
+from orch_manager.stacks.atomic import AtomicRollbacks
+from orch_manager.stacks.membership import requesting_user
+from orch_manager.stacks.service import StackApi
 from orch_manager.state.census import Census
 from orch_manager.store.store import Store
 from orch_manager.upgrade.checks import check_schema
 from orch_manager.upgrade.gate import UpgradeGate
 from orch_manager.upgrade.takeover import Takeover
+from orch_manager.volumes.backups.operations import BackupOperations
+from orch_manager.volumes.backups.runner import BackupRunner
+from orch_manager.volumes.backups.steps import BackupSteps
+from orch_manager.volumes.calls import VolumeCalls
+from orch_manager.volumes.inventory import VolumeInventory
+from orch_manager.volumes.operations.planning import suitable_targets
+from orch_manager.volumes.operations.service import VolumeTransferApi
+from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
+from orch_manager.volumes.standbys.failovers import AutomaticFailovers
+from orch_manager.volumes.standbys.runner import StandbyParts, keep_standbys
 from orch_model.cluster_settings import ACME_OFF
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server

@@ -14,6 +14,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.images.registries import login_name, registry_of
 from orch_proto.node_pb2 import ImagePullCall, ImagePushCall, ImageResolveCall, RegistryLogin
 from orch_proto.objects_pb2 import Login, Secret, Service, Stack
+from orch_rpc.errors import InvalidArgument
 
 #: The `Login.owner_id` of the cluster-wide logins, which apply wherever a stack or service has no login of its own.
 CLUSTER: Final = "cluster"
@@ -85,3 +86,14 @@ def as_assigned(reader: StoreReader, login: Login) -> Secret:
     secret.spec.annotations.name = login_name(login.registry, name_of(owner) if owner else "")
     secret.spec.registry, secret.spec.data = login.registry, login.credentials
     return secret
+
+
+def check_logins(logins: Iterable[RegistryLogin], what: str) -> None:
+    """Validates registry logins. Raises InvalidArgument unless each has a registry host and credentials."""
+    for login in logins:
+        is_host = login.registry and "/" not in login.registry and login.registry.isprintable()
+        if not is_host:
+            raise InvalidArgument(what, "a login does not name a valid registry", "use HOST or HOST:PORT")
+        if not (login.identity_token or (login.username and login.password)):
+            advice = "give a user name and a password, or an identity token"
+            raise InvalidArgument(what, f"the login for {login.registry} is incomplete", advice)

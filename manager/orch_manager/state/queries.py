@@ -7,7 +7,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from orch_manager.state import task_states
-from orch_manager.state.volume_options import hide_passwords
+from orch_manager.state.volumes.options import hide_passwords
 from orch_manager.store.schema import API_KINDS, SCHEMA, InternalObject, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import NAMESPACE_LABEL
@@ -326,10 +326,3 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
         return all(_matches(reader, key, values, item) for key, values in desired.items())
 
     return matches
-
-
-def should_be_manager(node: Node | None) -> bool:
-    """Returns whether a node exists and its desired role is manager."""
-    if node is None:
-        return False
-    return (node.spec.desired_role or node.role) == NodeRole.NODE_ROLE_MANAGER

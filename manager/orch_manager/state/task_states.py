@@ -19,6 +19,7 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import (
     NODE_AVAILABILITY_DRAIN,
     NODE_AVAILABILITY_PAUSE,
+    NodeRole,
     TaskSpec,
 )
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, TaskState
@@ -228,3 +229,10 @@ def set_port_wait(task: Task, service: Service, slot_tasks: Sequence[Task], *, i
     """Tells a new task on which ports it must listen before it is ready, given the earlier tasks of its slot."""
     if has_own_ports(task) and (wait := port_wait(service, slot_tasks, is_restart=is_restart)) is not None:
         task.port_wait.CopyFrom(wait)
+
+
+def should_be_manager(node: Node | None) -> bool:
+    """Returns whether a node exists and its desired role is manager."""
+    if node is None:
+        return False
+    return (node.spec.desired_role or node.role) == NodeRole.NODE_ROLE_MANAGER

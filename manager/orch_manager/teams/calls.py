@@ -16,7 +16,7 @@ from orch_manager.admission.permissions import Excess, describe_excesses
 from orch_manager.admission.quotas import check_new_quota, requested_usage
 from orch_manager.state.owners import all_teams, owner_by_name, team_of
 from orch_manager.state.queries import name_of
-from orch_manager.state.volume_copies import node_name
+from orch_manager.state.volumes.copies import node_name
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction

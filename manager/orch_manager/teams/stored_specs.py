@@ -13,7 +13,7 @@ from orch_manager.state.owners import team_of
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.state.quotas import lacks_memory_limit
-from orch_manager.state.volume_copies import CURRENT, local_volumes, stays_with_volumes
+from orch_manager.state.volumes.copies import CURRENT, local_volumes, stays_with_volumes
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

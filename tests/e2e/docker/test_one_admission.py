@@ -14,7 +14,7 @@ from google.protobuf import text_format
 
 import orch
 from orch_manager.admission.equivalence import with_current_spelling
-from orch_manager.api.stacks.changes import field_changes
+from orch_manager.stacks.changes import field_changes
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec

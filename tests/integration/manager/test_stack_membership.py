@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_manager.api.stacks.history import DeployStep, RequestOrigin, SeriesTracker
+from orch_manager.stacks.history import DeployStep, RequestOrigin, SeriesTracker
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import defaults

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_consensus.errors import DatastoreFull
-from orch_manager.backups.target import _set_pause
+from orch_manager.volumes.backups.target import _set_pause
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Notifications
 from orch_proto.types_pb2 import OBJECT_KIND_NOTIFICATIONS

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import STALE
+from orch_manager.state.volumes.copies import STALE
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, Spec

@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 import pytest
 
-from orch_manager.api.volume_transfers.transfer import Transfer
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, copies_of, locked_copies
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, copies_of, locked_copies
 from orch_manager.store.changes import Event
+from orch_manager.volumes.operations.transfer import Transfer
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy

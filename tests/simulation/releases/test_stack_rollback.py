@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from orch_gateway.web.rows import _stack_row
-from orch_manager.api.stacks.rollback import diff
 from orch_manager.relay.images_in_use import images_in_use
+from orch_manager.stacks.rollback import diff
 from orch_model.enums import enum_word
 from orch_model.labels import is_obsolete
 from orch_model.services.rollout_warnings import rollout_warnings

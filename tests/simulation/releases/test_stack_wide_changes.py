@@ -14,7 +14,7 @@ from google.protobuf import text_format
 
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec, missing_references
-from orch_manager.state.protection import policies_of
+from orch_manager.state.volumes.protection import policies_of
 from orch_proto.specs_pb2 import StackSpec
 from orch_rpc.errors import FailedPrecondition, PolicyRefusal
 from support.simulation.cluster import MIB, service, stack

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from orch_consensus.errors import ProposalError
-from orch_manager.api.stacks.rollback import diff
+from orch_manager.stacks.rollback import diff
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import NAMESPACE_LABEL

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from orch_manager.api.volume_transfers.planning import Plan, check_target
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.state import task_states
+from orch_manager.volumes.operations.planning import Plan, check_target
 from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.objects_pb2 import Node, RemovedContainers, Task
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from orch_manager.api.stacks.rollback import diff
 from orch_manager.service_status.task_progress import evaluate_service
+from orch_manager.stacks.rollback import diff
 from orch_manager.state import task_states
 from orch_model.events import describe_event
 from orch_model.job_runs import job_runs, outcome_word

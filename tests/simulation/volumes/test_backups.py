@@ -7,15 +7,15 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.api.volume_transfers.planning import Plan, check_default_target
-from orch_manager.backups import operations
-from orch_manager.backups.target import _set_pause
 from orch_manager.observability.metrics import ObjectCollector
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.state import task_states
-from orch_manager.state.backups import settings_of
 from orch_manager.state.census import Census
-from orch_manager.state.volume_copies import record_created, record_found, record_restored
+from orch_manager.state.volumes.backups import settings_of
+from orch_manager.state.volumes.copies import record_created, record_found, record_restored
+from orch_manager.volumes.backups import operations
+from orch_manager.volumes.backups.target import _set_pause
+from orch_manager.volumes.operations.planning import Plan, check_default_target
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import defaults
 from orch_proto.backups_pb2 import (

@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.api.volume_transfers import conversions, restores
-from orch_manager.api.volume_transfers.planning import suitable_targets
-from orch_manager.api.volume_transfers.transfer import Transfer
-from orch_manager.backups.records import record_removal
-from orch_manager.standbys.snapshots import Origin, new_snapshot_id, unneeded
-from orch_manager.state.volume_copies import record_created, record_found
+from orch_manager.state.volumes.copies import record_created, record_found
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.backups.records import record_removal
+from orch_manager.volumes.operations import conversions, restores
+from orch_manager.volumes.operations.planning import suitable_targets
+from orch_manager.volumes.operations.transfer import Transfer
+from orch_manager.volumes.standbys.snapshots import Origin, new_snapshot_id, unneeded
 from orch_proto.backups_pb2 import SavedBackup
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from orch_manager.api.volume_transfers import planning
 from orch_manager.relay.transfer_streams import TransferStreams
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, ORPHANED, STALE, forget
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, ORPHANED, STALE, forget
+from orch_manager.volumes.operations import planning
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer

@@ -16,10 +16,10 @@ import pytest
 from orch_agent.errors import TaskFailure
 from orch_consensus.datastore import Member
 from orch_consensus.errors import ConsensusError, ExternalDatastoreError
-from orch_manager.standbys.groups import StandbyGroup, group_of
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, new_copy
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, new_copy
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.standbys.groups import StandbyGroup, group_of
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import LeaseRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
@@ -449,7 +449,7 @@ async def test_a_failover_searches_its_group_in_a_thread(harness: LeaseHarness) 
         in_thread.append(harness.store._view.frozen is not None)
         return group_of(reader, volume)
 
-    with patch("orch_manager.standbys.failovers.group_of", search):
+    with patch("orch_manager.volumes.standbys.failovers.group_of", search):
         harness.cut()
         await asyncio.sleep(120)
     assert harness.failed_over_s

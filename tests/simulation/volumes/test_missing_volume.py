@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.operations.planning import Plan
 from orch_proto.objects_pb2 import Task
 from support.simulation.cluster import SimulatedCluster
 from support.simulation.volume_harness import simulated, tasks

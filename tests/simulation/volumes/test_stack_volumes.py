@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from orch import Notice
-from orch_manager.state.volume_copies import ORPHANED
+from orch_manager.state.volumes.copies import ORPHANED
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.objects_pb2 import VolumeCopy

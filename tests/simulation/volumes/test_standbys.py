@@ -10,11 +10,11 @@ import pytest
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.image_copies import ImageCopies
-from orch_manager.standbys.cleaner import SnapshotCleaner
-from orch_manager.standbys.groups import group_of, record_standby
-from orch_manager.standbys.snapshots import Origin, new_snapshot_id
-from orch_manager.state.volume_copies import CURRENT, ORPHANED, new_copy, pass_on, record_restored
+from orch_manager.state.volumes.copies import CURRENT, ORPHANED, new_copy, pass_on, record_restored
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
+from orch_manager.volumes.standbys.groups import group_of, record_standby
+from orch_manager.volumes.standbys.snapshots import Origin, new_snapshot_id
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, SnapshotCall
 from orch_proto.objects_pb2 import VolumeStandby

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import (
+from orch_manager.state.volumes.copies import (
     CURRENT,
     ORPHANED,
     STALE,

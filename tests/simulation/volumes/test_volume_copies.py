@@ -10,7 +10,7 @@ import pytest
 from orch_cli.output.plan import change_lines
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of
-from orch_manager.state.volume_copies import (
+from orch_manager.state.volumes.copies import (
     CURRENT,
     DIVERGED,
     LOST,

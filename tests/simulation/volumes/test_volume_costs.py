@@ -10,11 +10,11 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from orch_manager.backups.groups import group_of
-from orch_manager.state import volume_copies
-from orch_manager.state.protection import policies_of
+from orch_manager.state.volumes import copies as volume_copies
+from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.backups.groups import group_of
 from orch_model.templates.placeholders import expand
 from orch_model.volumes.policies import SLOT
 from orch_proto.node_pb2 import LocalVolume

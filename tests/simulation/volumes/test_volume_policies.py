@@ -13,16 +13,16 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from orch_manager.admission.volume_policies import write_policy_labels
-from orch_manager.api.node_data import check_node_removal
-from orch_manager.api.volume_listing import describe
-from orch_manager.api.volume_transfers.planning import suitable_targets
 from orch_manager.clock import IdSource
 from orch_manager.observability.metrics import ObjectCollector
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.census import Census
-from orch_manager.state.protection import policies_of
-from orch_manager.state.volume_copies import CURRENT, copies_of
+from orch_manager.state.volumes.copies import CURRENT, copies_of
+from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.listing import describe
+from orch_manager.volumes.node_data import check_node_removal
+from orch_manager.volumes.operations.planning import suitable_targets
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, RelayCall, VolumeReport

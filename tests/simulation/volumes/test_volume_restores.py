@@ -10,12 +10,12 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.api.volume_transfers import planning, restores
-from orch_manager.backups import records
-from orch_manager.backups.steps import BackupSteps
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volume_copies import CURRENT, DIVERGED
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED
+from orch_manager.volumes.backups import records
+from orch_manager.volumes.backups.steps import BackupSteps
+from orch_manager.volumes.operations import planning, restores
 from orch_model.backups.repositories import repository_of
 from orch_model.events import describe_event
 from orch_proto.backups_pb2 import BackupRecord, BackupSettings, SavedBackup

@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from orch_manager.api.volume_transfers import planning
-from orch_manager.api.volume_transfers.archives import Import
-from orch_manager.api.volume_transfers.locks import VolumeLocks
-from orch_manager.api.volume_transfers.planning import Plan
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import CURRENT, STALE, copies_of, forget, record_created, record_found
+from orch_manager.state.volumes.copies import CURRENT, STALE, copies_of, forget, record_created, record_found
+from orch_manager.volumes.operations import planning
+from orch_manager.volumes.operations.archives import Import
+from orch_manager.volumes.operations.locks import VolumeLocks
+from orch_manager.volumes.operations.planning import Plan
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Service, Task

@@ -9,9 +9,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from orch_consensus.datastore import StateMachine
-from orch_manager.api.stacks.deploy import DeploymentPlanner
-from orch_manager.api.stacks.images import ResolvedImages
-from orch_manager.api.stacks.parts import Deployment
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import IdSource
 from orch_manager.control_loops.allocator.loop import Allocator
@@ -23,9 +20,12 @@ from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.control_loops.scheduler.loop import Scheduler
 from orch_manager.releases.stack_phases import StackPhaseRecorder
+from orch_manager.stacks.deploy import DeploymentPlanner
+from orch_manager.stacks.images import ResolvedImages
+from orch_manager.stacks.parts import Deployment
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import ReconcileErrors, objects_with_reconcile_error
-from orch_manager.state.volume_copies import record_starts
+from orch_manager.state.volumes.copies import record_starts
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store

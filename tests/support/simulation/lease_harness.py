@@ -21,11 +21,11 @@ from orch_agent.task.status import StatusTracker
 from orch_consensus.errors import ReadUnconfirmed
 from orch_manager.dispatcher.leases import Leases
 from orch_manager.dispatcher.session import AgentSession
-from orch_manager.standbys.failovers import AutomaticFailovers
-from orch_manager.state import volume_copies
-from orch_manager.state.volume_copies import CURRENT, copy_on, new_copy
+from orch_manager.state.volumes import copies as volume_copies
+from orch_manager.state.volumes.copies import CURRENT, copy_on, new_copy
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.standbys.failovers import AutomaticFailovers
 from orch_proto import objects_pb2 as objects
 from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER

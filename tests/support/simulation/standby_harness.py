@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.state.volume_copies import CURRENT, LOST, copies_of, record_form
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, record_form
 from orch_manager.store.transaction import Transaction
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput, SnapshotCall, VolumeReport
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import copies_of, replica_names
+from orch_manager.state.volumes.copies import copies_of, replica_names
 from orch_proto.control_pb2 import Spec, UpdateRequest
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeSpec, ServiceSpec

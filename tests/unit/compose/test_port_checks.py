@@ -9,9 +9,9 @@ from orch_compose.export import export_stack
 from orch_docker.documents import Document
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
-from orch_manager.api.stacks.changes import field_changes
-from orch_manager.api.stacks.images import Pin
-from orch_manager.api.stacks.route_ports import set_route_ports
+from orch_manager.stacks.changes import field_changes
+from orch_manager.stacks.images import Pin
+from orch_manager.stacks.route_ports import set_route_ports
 from orch_model.ingress.rules import mismatches
 from orch_proto.types_pb2 import HealthConfig, HttpCheck
 from orch_rpc.errors import InvalidArgument

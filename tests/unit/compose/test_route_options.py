@@ -7,7 +7,7 @@ import pytest
 from orch_compose.export import export_stack
 from orch_compose.isolated import load_isolated
 from orch_compose.syntax.report import ComposeError
-from orch_manager.api.stacks.changes import field_changes, route_changes
+from orch_manager.stacks.changes import field_changes, route_changes
 from orch_model.ingress.access_rule_syntax import parse_forward_auth, parse_range
 from orch_model.ingress.forward_auth import ForwardAuthTargets
 from orch_model.ingress.listing import service_routes

@@ -14,7 +14,7 @@ from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
 from orch_manager.admission import validation
-from orch_manager.api.stacks.changes import field_changes
+from orch_manager.stacks.changes import field_changes
 from orch_model.access import privileges
 from orch_model.x_orch_settings import SETTINGS, Setting
 from orch_proto.specs_pb2 import ScheduleConfig, ServiceSpec

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_compose.export import export_stack
-from orch_manager.api.stacks.changes import field_changes
+from orch_manager.stacks.changes import field_changes
 from orch_proto.backups_pb2 import BackupPolicy
 from support.compose.loading import load, problems, service_problems
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_compose.export import export_stack
-from orch_manager.api.stacks.changes import field_changes
+from orch_manager.stacks.changes import field_changes
 from orch_model.x_orch_settings import ignored_labels
 from orch_proto.specs_pb2 import SNAPSHOT_METHOD_BTRFS
 from support.compose.loading import load, problems

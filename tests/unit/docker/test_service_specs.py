@@ -15,7 +15,7 @@ from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_spec_document
 from orch_manager.admission.equivalence import with_current_spelling
-from orch_manager.state.volume_options import hide_passwords, restore_passwords
+from orch_manager.state.volumes.options import hide_passwords, restore_passwords
 from orch_model.generic_resources import claim, demands, parse_offers
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import restore, write
-from orch_manager.state.volume_copies import CURRENT, DIVERGED, LOST, STALE
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, LOST, STALE
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control

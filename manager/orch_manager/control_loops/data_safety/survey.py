@@ -18,7 +18,7 @@ from orch_manager.control_loops.scheduler.nodes import NodeSet, host_ports
 from orch_manager.control_loops.scheduler.volume_affinity import Affinities, Affinity, broken_rule
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
-from orch_manager.state.volume_copies import (
+from orch_manager.state.volumes.copies import (
     CURRENT,
     copies_of,
     local_volumes,

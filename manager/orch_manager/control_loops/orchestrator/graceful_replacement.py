@@ -14,7 +14,7 @@ from typing import TypeGuard
 from orch_manager.control_loops.orchestrator.decisions import Action, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import stays_with_volumes
+from orch_manager.state.volumes.copies import stays_with_volumes
 from orch_model.services import restart
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, progress_deadline_ms
 from orch_model.services.stop_delay import has_polling_proxy

@@ -43,7 +43,7 @@ from orch_manager.releases.revision_choice import (
     shares_slots,
 )
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import stays_with_volumes
+from orch_manager.state.volumes.copies import stays_with_volumes
 from orch_model.services import restart
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, first_violated

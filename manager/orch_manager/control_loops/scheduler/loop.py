@@ -16,7 +16,7 @@ from orch_manager.control_loops.scheduler.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
 from orch_manager.state.reconcile_errors import attempt, replay
-from orch_manager.state.volume_copies import expected_volumes
+from orch_manager.state.volumes.copies import expected_volumes
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction

@@ -15,7 +15,7 @@ from orch_manager.state import task_states
 from orch_manager.state.owners import all_teams
 from orch_manager.state.quotas import Usage, charged_memory_bytes, exceeded_reason, lacks_memory_limit
 from orch_manager.state.reconcile_errors import attempt
-from orch_manager.state.volume_copies import is_at_limit, local_volumes
+from orch_manager.state.volumes.copies import is_at_limit, local_volumes
 from orch_manager.store.schema import Kind
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import has_quota

@@ -28,7 +28,7 @@ from orch_manager.control_loops.scheduler.filters import (
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import MountingService, Site
 from orch_manager.state import task_states
-from orch_manager.state.volume_copies import (
+from orch_manager.state.volumes.copies import (
     CURRENT,
     DIVERGED,
     LOST,

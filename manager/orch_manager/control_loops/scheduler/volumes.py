@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orch_manager.state import task_states
-from orch_manager.state.protection import policies_of
-from orch_manager.state.volume_copies import (
+from orch_manager.state.volumes.copies import (
     CURRENT,
     has_started,
     is_replica,
@@ -16,6 +15,7 @@ from orch_manager.state.volume_copies import (
     stays_with_volumes,
     volume_sources,
 )
+from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.constraints import constraints_of
 from orch_model.services.modes import is_global

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from orch_manager.admission.equivalence import with_current_spelling
-from orch_manager.api.stacks.changes import field_changes
+from orch_manager.stacks.changes import field_changes
 from orch_manager.state.objects import copy_spec
 from orch_model.services import effects
 from orch_proto import options_pb2

@@ -8,7 +8,7 @@ import pytest
 
 from orch_compose.attributes.service import SERVICE
 from orch_compose.attributes.top import CONFIG, NETWORK, VOLUME
-from orch_manager.api.stacks.changes import field_changes
+from orch_manager.stacks.changes import field_changes
 from orch_model.field_keys import INTERNAL_FIELDS, with_key
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, ServiceSpec, VolumeSpec
 from support.compose.loading import load

@@ -14,8 +14,8 @@ import pytest
 from orch_images.digests import of_bytes
 from orch_images.reference import parse
 from orch_images.store import ImageStore
-from orch_manager.api.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.state.image_sources import mark_unconfirmed
 from orch_model.images.platforms import ImagePlatform
 from orch_proto.control_pb2 import NodeResponse

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.backups import schedule
+from orch_manager.volumes.backups import schedule
 from orch_model.cron import timing_problems
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, Retention, SavedBackup

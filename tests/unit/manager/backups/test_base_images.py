@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from unittest.mock import AsyncMock
 
-from orch_manager.backups.base_images import base_images
+from orch_manager.volumes.backups.base_images import base_images
 from orch_model.builds.order import base_label
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse

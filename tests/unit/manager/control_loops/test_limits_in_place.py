@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from orch_manager.api.stacks.changes import field_changes
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Action, Create, ServiceContext, SetDesired, SetLimits
 from orch_manager.releases.changes import with_new_spec
+from orch_manager.stacks.changes import field_changes
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec

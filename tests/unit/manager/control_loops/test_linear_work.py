@@ -10,11 +10,11 @@ import pytest
 
 from orch_manager.admission import validation
 from orch_manager.admission.ports import PortCheck, ports_to_try
-from orch_manager.api.stacks.dry_run import DryRun
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
-from orch_manager.state.volume_copies import CURRENT
+from orch_manager.stacks.dry_run import DryRun
+from orch_manager.state.volumes.copies import CURRENT
 from orch_manager.store.tables import State
 from orch_model.network.published_ports import PortIndex
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task, VolumeCopy

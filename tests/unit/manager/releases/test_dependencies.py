@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager.api.stacks.specs import in_dependency_order
 from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext
 from orch_manager.releases.changes import with_new_spec
@@ -14,6 +13,7 @@ from orch_manager.releases.dependencies import Readiness, ServiceLookup, obstacl
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.releases.service_phases import only_needs_time
 from orch_manager.releases.stops import with_start_checked
+from orch_manager.stacks.specs import in_dependency_order
 from orch_manager.state import task_states
 from orch_model.services.modes import slot_of
 from orch_model.services.rollouts import set_wait

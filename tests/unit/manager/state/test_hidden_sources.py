@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.state.volume_options import hide_passwords
+from orch_manager.state.volumes.options import hide_passwords
 from orch_proto.objects_pb2 import Stack, StackRelease
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.api.stacks.changes import field_changes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.stacks.changes import field_changes
 from orch_manager.state.queries import redacted
-from orch_manager.state.volume_options import restore_passwords
+from orch_manager.state.volumes.options import restore_passwords
 from orch_model.access import privileges
 from orch_model.access.confinement import escalations
 from orch_proto.objects_pb2 import (

@@ -1,0 +1,622 @@
+"""Computes the changes of a stack deploy from the current state, the desired stack and the image digests.
+
+The code has no side effects. Both apply and plan use it, so a plan always matches the deploy.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property, partial
+from typing import Final
+
+from orch_manager.admission.access_rules import admit_access_rules
+from orch_manager.admission.permissions import TeamPermissions
+from orch_manager.admission.ports import check_stable_host_ports
+from orch_manager.admission.privileges import describe_grants
+from orch_manager.admission.routes import RequestContext
+from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, normalized_to_stored
+from orch_manager.admission.volume_policies import check_policies
+from orch_manager.clock import IdSource
+from orch_manager.control_loops.orchestrator import jobs
+from orch_manager.control_loops.orchestrator.slot_table import Slots
+from orch_manager.releases.changes import with_new_run, with_new_spec
+from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, may_complete, runs_once, skip_run
+from orch_manager.releases.dependencies import restarts_with, start_waiting
+from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
+from orch_manager.releases.migrations import running_migrations, wait_for_migrations
+from orch_manager.releases.pauses import with_update_resumed
+from orch_manager.releases.pod_revisions import Member, number_pods
+from orch_manager.releases.rollback import note_restored_release
+from orch_manager.releases.routes_and_ports import move_routes_and_ports
+from orch_manager.releases.service_phases import retry_if_unwell
+from orch_manager.releases.stack_releases import last_successful
+from orch_manager.stacks import pruning
+from orch_manager.stacks.changes import field_changes, route_changes
+from orch_manager.stacks.dry_run import service_context
+from orch_manager.stacks.history import push_release
+from orch_manager.stacks.images import Pin, ResolvedImages, apply_pins, pins_of
+from orch_manager.stacks.kept_secrets import older_secret_warnings
+from orch_manager.stacks.parts import Deployment, StackParts
+from orch_manager.stacks.pruned_services import prune_services
+from orch_manager.stacks.route_ports import set_route_ports
+from orch_manager.stacks.snapshots import is_declared, snapshot
+from orch_manager.stacks.specs import in_dependency_order
+from orch_manager.stacks.update_defaults import infer_update_settings
+from orch_manager.stacks.volume_warnings import two_writers
+from orch_manager.state.image_platforms import with_platforms_of
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.queries import label_of, name_of
+from orch_manager.store.schema import copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import PendingState
+from orch_model.limits import stack_size_problems
+from orch_model.services import effects
+from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
+from orch_model.services.pods import sidecar_target
+from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
+from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.rollouts import forget_update, has_paused_update, is_undecided, was_rolled_back
+from orch_model.services.update_defaults import KEYS as UPDATE_KEYS
+from orch_model.services.update_defaults import as_written
+from orch_proto import defaults
+from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
+from orch_proto.objects_pb2 import (
+    ROLLOUT_PHASE_ROLLED_BACK,
+    ROLLOUT_PHASE_SUCCEEDED,
+    Config,
+    Network,
+    Node,
+    Rollout,
+    RolloutUpdate,
+    Secret,
+    Service,
+    Stack,
+    StackRelease,
+    Task,
+)
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
+
+#: The size limit of the source text stored with a stack release.
+_SOURCE_CHARACTERS: Final = 64 * 1024
+_STORED_WARNINGS: Final = 20
+
+
+class DeploymentPlanner:
+    """Computes which objects one deploy or rollback of a stack must create, update and delete.
+
+    Args:
+        reader: the cluster state; a transaction if the result will be applied.
+        request: the desired stack, already validated.
+        images: the pinned images, and their volumes.
+        ids: generates object IDs.
+        now_ms: the Unix time recorded in releases and update statuses.
+        restored: for a rollback, the release whose spec the request has. Its images, secrets and configs are reused.
+    """
+
+    def __init__(
+        self,
+        reader: StoreReader,
+        request: ApplyStackRequest,
+        images: ResolvedImages,
+        *,
+        ids: IdSource,
+        now_ms: int,
+        restored: StackRelease | None = None,
+    ) -> None:
+        self._reader = reader
+        self._request = request
+        self._spec = request.spec
+        self._pins = images.pins
+        self._image_volumes = images.volumes
+        self._nodes = {node.id: node for node in reader.all(Node)}
+        self._volume_names = {volume.annotations.name for volume in request.spec.volumes}
+        self._ids = ids
+        self._now_ms = now_ms
+        self._restored = restored
+        self._what = f"cannot {'roll back' if restored else 'deploy'} stack {self._spec.name}"
+        #: Services that are written although their spec stays the same, such as for a new run or a resumed update.
+        self._same_spec_updates: list[Service] = []
+        #: Services whose image's platforms have only now become known. They are written even if nothing else changes.
+        self._informed: list[Service] = []
+        #: Names of the services that get new tasks.
+        self._replaced: set[str] = set()
+        self._stack = self._current_stack()
+        self._team = owner_by_name(reader, Stack, self._spec.name)
+        self._result = Deployment(self._stack.id if self._stack else ids.new(), 0, self._team)
+        self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
+
+    def compute(self) -> Deployment:
+        """Returns the `Deployment`: the writes, planned changes and warnings of this deploy. Nothing is stored.
+
+        Raises:
+            FailedPrecondition: the stack is being removed, or a resource that it needs is missing or in use.
+            OutOfDate: the stack is no longer at the release in the request.
+            AlreadyExists: a name belongs to an object outside the stack.
+            NotFound: an external object does not exist.
+        """
+        self._parts.deploy()
+        if self._restored is not None:
+            self._result.warnings += older_secret_warnings(self._reader, self._result.stack_id, self._restored)
+            self._warn_of_kept_access_rules(self._restored)
+        writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
+        self._result.warnings += admit_services(
+            self._reader, writes, self._what, self._context(), self._parts.new_networks
+        )
+        # These are checked after the services, because an error about the services usually covers the whole stack.
+        parts = (*self._spec.networks, *self._spec.secrets, *self._spec.configs, *self._spec.volumes)
+        TeamPermissions(self._reader, self._team).check(parts, self._what)
+        if not self._team:
+            changes = [(write.spec, write.current) for write in writes]
+            self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
+        self._deploy_services(writes)
+        self._handle_undeclared()
+        check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
+        self._write_stack()
+        # These updates are added after the stack is written, because they must not cause a new release.
+        self._result.updates += [*self._same_spec_updates, *self._parts.confirmed_networks]
+        self._check_atomic_can_run()
+        written = (*self._result.creates, *self._result.updates)
+        check_stable_host_ports(self._reader, self._result.stack_id, written, self._what)
+        self._result.updates += move_routes_and_ports(self._reader, self._result.stack_id, written, self._now_ms)
+        self._admit_access_rules()
+        for item in (*self._result.creates, *self._result.updates):
+            if isinstance(item, Service) and is_job(item):
+                item.deploy_request_id = self._request.request_id
+        return self._result
+
+    def _deploy_services(self, writes: list[ServiceWrite]) -> None:
+        """Adds each admitted service, and the other members of its pod, to the deployment as new, changed or kept."""
+        members = [Member(write.spec, write.current) for write in writes]
+        members += number_pods(self._reader, members, self._context().pruned)
+        stop_first_reasons = infer_update_settings(self._reader, members, self._image_volumes)
+        for member in members:
+            if self._is_restored_work(member.spec, member.current) and not self._request.rollback.run_jobs:
+                self._restore_as_completed(member.spec, member.current)
+            else:
+                self._service(member.spec, member.current)
+            name = member.spec.annotations.name
+            if name in self._replaced and name in stop_first_reasons:
+                change = self._result.changes[-1]
+                change.remark = change.remark or f"stop-first, because {stop_first_reasons[name]}"
+        if self._restored is not None:
+            for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
+                if isinstance(item, Service):
+                    note_restored_release(item, has_succeeded=is_successful(self._restored))
+        self._wait_for_migrations()
+        if self._replaced:
+            self._adopt_counts()
+        written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
+        self._same_spec_updates += [service for service in self._informed if service.id not in written]
+
+    def _wait_for_migrations(self) -> None:
+        """Makes the written services wait for the migrations that are still running, and says so in the plan."""
+        services = self._reader.find(Service, stack_id=self._result.stack_id)
+        migrations = {service.id: service for service in running_migrations(self._reader, services)}
+        undeclared = [service for service in self._undeclared() if service.id in migrations]
+        pruned = set(map(name_of, filter(self._is_pruned, undeclared)))
+        changes = {change.id: change for change in self._result.changes}
+        for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
+            if not isinstance(item, Service):
+                continue
+            awaited = [each for each in undeclared if name_of(each) in pruned or self._may_be_renamed(each, item)]
+            if item.id in migrations:
+                awaited.append(migrations[item.id])
+            wait = wait_for_migrations(self._reader, item, awaited, self._now_ms, is_rollback=bool(self._restored))
+            if wait and wait.service not in pruned:  # A pruned migration has its own line in the plan.
+                change = changes[item.id]
+                change.remark = "; ".join(filter(None, (change.remark, f"it {wait.message}")))
+
+    def _may_be_renamed(self, migration: Service, written: Service) -> bool:
+        """Returns whether `written` may be the new name of a migration that stays because the deploy does not prune."""
+        stored = self._reader.get(Service, written.id)
+        if stored is not None:
+            return name_of(migration) in stored.rollout.wait.migrations
+        is_in_file = name_of(migration) in self._request.inactive_services
+        return not is_in_file and (is_job(written) or may_complete(written))
+
+    def _admit_access_rules(self) -> None:
+        declarers = [] if self._restored else [spec.annotations.name for spec in self._spec.services]
+        written = (*self._result.updates, *self._result.creates)
+        self._result.access_rules, warnings = admit_access_rules(
+            self._reader, written, declarers, self._what, is_deploy=True
+        )
+        self._result.warnings += warnings
+
+    def _warn_of_kept_access_rules(self, restored: StackRelease) -> None:
+        for release in (self._stack or Stack()).history:
+            if release.number == restored.number:
+                self._result.warnings += kept_access_rule_warnings(release.spec.services, restored.spec.services)
+
+    def _check_atomic_can_run(self) -> None:
+        """Refuses an atomic deploy that would roll out a stopped service, because it could only time out."""
+        if not self._request.atomic_timeout_ms:
+            return
+        for item in (*self._result.creates, *self._result.updates):
+            if isinstance(item, Service) and is_stopped(item) and is_undecided(item):
+                why = f"{name_of(item)} is stopped, so an atomic deploy cannot tell whether it works"
+                raise FailedPrecondition(
+                    self._what, why, f"leave out --atomic, or run orch stack start {self._spec.name}"
+                )
+
+    def _adopt_counts(self) -> None:
+        """Clears the `scaled` flag of the services whose replica count this deploy changes.
+
+        The new counts then belong to this release, so rolling it back restores the earlier counts.
+        """
+        for item in self._result.updates:
+            if isinstance(item, Service):
+                stored = self._reader.get(Service, item.id)
+                if stored and stored.spec.mode != item.spec.mode:
+                    item.scaled = False
+
+    def _context(self) -> RequestContext:
+        secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
+        pruned = {service.spec.annotations.name for service in self._undeclared() if self._is_pruned(service)}
+        return RequestContext(self._now_ms, self._team, self._restored is not None, self._spec.name, secrets, pruned)
+
+    # ---- the stack itself ----------------------------------------------------------------------------
+
+    def _current_stack(self) -> Stack | None:
+        stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
+        if stack is not None and stack.pending_delete:
+            why = "it is being removed"
+            dependents = pruning.outside_dependents(self._reader, stack.id)
+            for kind in (Network, Secret, Config):
+                for item in self._reader.find(kind, stack_id=stack.id):
+                    if item.id in dependents:
+                        why += f", but {dependents[item.id]} still uses its {label_of(kind)} {name_of(item)}"
+                        raise FailedPrecondition(
+                            self._what, why, "remove that service or container, or let it use another one"
+                        )
+            raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
+        release = stack.current.number if stack is not None else 0
+        if self._request.if_absent and stack is not None:
+            raise OutOfDate(self._what, "it exists already", "review the current release and try again")
+        if self._request.if_release and release != self._request.if_release:
+            reason = f"it is at release {release}, not {self._request.if_release}"
+            raise OutOfDate(self._what, reason, "review the current release and try again")
+        return stack
+
+    def _is_new_attempt(self, current: StackRelease) -> bool:
+        """Returns whether a deploy that changes nothing must still create a new release.
+
+        It must if the `current` release was given up, or if the deploy is atomic and that release has not succeeded.
+        """
+        if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
+            return True  # The current release has been given up.
+        return bool(self._request.atomic_timeout_ms) and not is_successful(current) and not self._is_retry
+
+    def _write_stack(self) -> None:
+        number = self._stack.current.number if self._stack else 0
+        if self._stack and not self._result.changed and not self._is_new_attempt(self._stack.current):
+            self._result.last_successful_release = (last_successful(self._stack) or StackRelease()).number
+            self._result.release = number
+            return
+        after = PendingState(self._reader)
+        for item in (*self._result.updates, *self._result.creates):
+            after.set(type(item), item.id, item)
+        release = snapshot(after, self._result.stack_id, self._spec.name)
+        if any(stack_size_problems(release.spec)):
+            reason = f"with what is no longer in the file, it exceeds {defaults.STACK_BYTES // defaults.MIB} MiB"
+            raise InvalidArgument(self._what, reason, "remove them with --prune, or split the stack")
+        release.number = number + 1
+        release.author = self._request.author
+        release.deployed_at_unix_ms = self._now_ms
+        release.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
+        if self._restored is not None:
+            release.restored_release = self._restored.number
+            release.request_id = self._request.request_id
+            release.message = f"rollback to release {self._restored.number}"
+        self._result.release = number + 1
+        if self._stack is None:
+            stack = Stack(id=self._result.stack_id, current=release, team=self._team)
+            stack.annotations.name = self._spec.name
+            self._result.creates.append(stack)
+            return
+        self._result.last_successful_release = (last_successful(self._stack, release) or StackRelease()).number
+        stack = copy_of(self._stack)
+        if self._request.atomic_timeout_ms and self._result.last_successful_release:
+            release.request_id = self._request.request_id
+            release.atomic.fallback_release = self._result.last_successful_release
+            release.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
+        if self._restored is not None and stack.current.atomic.HasField("failure"):
+            stack.current.atomic.warnings.extend(self._result.warnings[:_STORED_WARNINGS])
+        push_release(self._reader, stack, release)
+        self._result.updates.append(stack)
+
+    # ---- services ------------------------------------------------------------------------------------
+
+    def _service_write(self, desired: ServiceSpec) -> ServiceWrite:
+        name = desired.annotations.name
+        desired = as_written(desired)  # The specs of a rollback have what was inferred for an earlier update.
+        current: Service | None = self._parts.own(Service, name)
+        find = partial(self._parts.find_declared, name)
+        spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
+        if self._restored is not None:
+            if current is not None and self._keeps_count(spec, current):
+                spec.mode.CopyFrom(current.spec.mode)
+                earlier = f"release {self._restored.number} had {_count(desired)}"
+                self._result.warnings.append(f"service {name} stays scaled to {_count(spec)}; {earlier}")
+        else:
+            apply_pins(self._pins_for(current), spec.task)
+            set_route_ports(spec, current, self._pins, self._what)
+        if current is not None:
+            informed = with_platforms_of(current, spec.task)
+            if informed is not current:
+                self._informed.append(informed)
+            current = informed
+        spec = normalized_to_stored(spec, current)
+        for key in UPDATE_KEYS:  # Here it matters whether the file spells out Swarm's default or leaves the key out.
+            key.set(spec, key.get(desired))
+        return ServiceWrite(spec, current, from_file=self._restored is None)
+
+    def _pins_for(self, current: Service | None) -> dict[str, Pin]:
+        """Returns the image pins to apply to a service, by image reference.
+
+        An existing service keeps the digests that it runs, unless the request asks to resolve all images again.
+        """
+        pins = dict(self._pins)
+        if current and self._request.resolve_image in ("changed", "never"):
+            for image, own in pins_of(current.spec.task).items():
+                # If the digest is the same, keep the new pin, which may also have platforms or ports.
+                if image not in pins or pins[image].digest != own.digest:
+                    pins[image] = own
+        return pins
+
+    def _keeps_count(self, restored: ServiceSpec, current: Service) -> bool:
+        """Returns whether a rollback keeps a service's current replica count instead of restoring the old one.
+
+        It does if the service was scaled outside any release, unless the rollback changes nothing but counts and
+        labels. The counts of autoscaled services and sidecars are derived, so this does not apply to them.
+        """
+        is_derived = restored.HasField("autoscale") or sidecar_target(restored.task)
+        if is_derived or not current.scaled:
+            return False
+        return current.spec.mode != restored.mode and self._changes_release
+
+    @cached_property
+    def _changes_release(self) -> bool:
+        """Whether this is a rollback that changes more than the services' replica counts and labels."""
+        return bool(self._stack and self._restored and not has_same_services(self._stack.current, self._restored))
+
+    def _service(self, spec: ServiceSpec, current: Service | None) -> None:
+        if current is None:
+            self._create_service(spec)
+            return
+        spec.task.force_update = current.spec.task.force_update
+        # A rollback gets here with completed work only if --run-jobs is set. A job then gets a new run, but a one-shot
+        # task needs a restart.
+        repeats_one_shot = self._is_restored_work(spec, current) and not is_job(current) and not self._is_retry
+        if repeats_one_shot or restarts_with(spec.depends_on, self._replaced):
+            spec.task.force_update += 1
+        if current.is_pending_removal:
+            self._take_back(current, spec)
+        elif current.spec == spec:
+            self._keep_service(current)
+        else:
+            self._change_service(current, spec)
+
+    def _keep_service(self, current: Service) -> None:
+        """Handles a service whose spec the deploy does not change.
+
+        Even so, an idle job is run again, an update that a failure has paused is resumed, and a failing service is
+        evaluated again.
+        """
+        if self._needs_new_run(current):
+            edited = with_new_run(current, self._now_ms)
+            self._same_spec_updates.append(edited)
+            change = FieldChange(
+                path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
+            )
+            self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
+        elif is_paused_by_failure(current):
+            edited, change = with_update_resumed(current, self._now_ms)
+            self._same_spec_updates.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
+        elif self._restored and was_rolled_back(current) and not has_paused_update(current):
+            # The service has rolled itself back to the spec that is now restored, so that no longer counts as a
+            # failure.
+            edited = copy_of(current)
+            edited.rollout.update.kind = RolloutUpdate.KIND_UPDATE
+            self._review(edited)
+            self._same_spec_updates.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+        else:
+            restarted = copy_of(current)
+            if is_waiting(current):
+                # Restart the wait, because this deploy may have changed the dependencies.
+                start_waiting(restarted, self._now_ms)
+            self._review(restarted)
+            # `note_restored_release` must see such a service, to stop it from falling back to the abandoned revision.
+            restores_new_revision = self._restored is not None and has_fallback(current)
+            if restarted != current or restores_new_revision:
+                self._same_spec_updates.append(restarted)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+
+    def _create_service(self, spec: ServiceSpec) -> Service:
+        new = Service(
+            id=self._ids.new(),
+            spec=spec,
+            spec_version=1,
+            revision=1,
+            rollout=Rollout(rolls_with_pod=bool(sidecar_target(spec.task))),
+            stack_id=self._result.stack_id,
+            team=self._team,
+            stopped_since_unix_ms=self._inherited_stop_ms,
+        )
+        start_waiting(new, self._now_ms)
+        self._result.creates.append(new)
+        self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))
+        if is_stopped(new):
+            self._result.changes[-1].remark = "stopped"
+        return new
+
+    @cached_property
+    def _inherited_stop_ms(self) -> int:
+        """The `stopped_since_unix_ms` that the new services of this deploy inherit, or 0 if they should run.
+
+        They are created stopped if the stack is stopped, or if the deploy prunes a stopped service, because a new
+        service may be that service under another name.
+        """
+        pruned = filter(self._is_pruned, self._undeclared())
+        since_ms = max((service.stopped_since_unix_ms for service in pruned), default=0)
+        return since_ms or (self._stack or Stack()).stopped_since_unix_ms
+
+    @property
+    def _is_retry(self) -> bool:
+        """Whether this request is a retry of the rollback or atomic deploy that created the current release."""
+        request_id = self._request.request_id
+        return bool(request_id and self._stack and self._stack.current.request_id == request_id)
+
+    @cached_property
+    def _one_shots(self) -> set[str]:
+        return completed_in_history(self._stack, self._restored) if self._stack and self._restored else set()
+
+    def _is_restored_work(self, spec: ServiceSpec, current: Service | None) -> bool:
+        """Returns whether this deploy is a rollback, and `spec` is that of a job or a one-shot task."""
+        return self._restored is not None and (runs_once(spec, current) or spec.annotations.name in self._one_shots)
+
+    def _restore_as_completed(self, spec: ServiceSpec, current: Service | None) -> None:
+        spec.task.force_update = (current or Service()).spec.task.force_update
+        if current is None:
+            skip_run(self._create_service(spec), self._now_ms)
+        elif current.spec != spec or current.is_pending_removal:
+            edited = with_new_spec(current, spec, self._now_ms, is_rollback=True)
+            edited.is_pending_removal = False
+            forget_update(edited)
+            skip_run(edited, self._now_ms)
+            self._result.updates.append(edited)
+            fields = field_changes(current.spec, spec, self._network_names)
+            for change in fields:
+                change.restarts_tasks = False
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+        else:
+            edited = copy_of(current)
+            forget_update(edited)
+            # A rollback runs no job, but the abandoned release may have started a run with this same spec. That run may
+            # finish if it has had no trouble (`evaluation.cause`). One that still waits, has crashed or has no node is
+            # marked as completed, so that it gets no further task.
+            is_working = is_undecided(current) and not (
+                is_waiting(current) or is_stopped(current) or current.rollout.evaluation.cause
+            )
+            if current.rollout.phase != ROLLOUT_PHASE_SUCCEEDED and not is_working:
+                skip_run(edited, self._now_ms)
+            if edited != current:
+                self._same_spec_updates.append(edited)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
+        self._result.changes[-1].remark = NOT_RUN
+
+    def _take_back(self, pruned: Service, spec: ServiceSpec) -> None:
+        service = copy_of(pruned)
+        service.is_pending_removal = False
+        if service.spec == spec:
+            self._review(service)
+            self._result.updates.append(service)
+            self._result.note(ChangeKind.CHANGE_KIND_UPDATE, service)
+        else:
+            self._change_service(service, spec)
+        self._result.changes[-1].remark = "no longer pending removal"
+
+    def _change_service(self, current: Service, spec: ServiceSpec) -> None:
+        edited = with_new_spec(
+            current,
+            spec,
+            self._now_ms,
+            is_rollback=self._restored is not None,
+            has_predecessor=self._has_pending_removal,
+        )
+        if is_paused_by_failure(edited):
+            edited, _ = with_update_resumed(edited, self._now_ms)
+        self._review(edited)
+        self._result.updates.append(edited)
+        fields = field_changes(current.spec, spec, self._network_names)
+        in_place = edited.spec_version == current.spec_version or effects.only_limits_differ(current.spec, spec)
+        replaces = (is_job(current) and not is_scheduled(edited)) or not in_place
+        # A new placement replaces tasks only if some of them are now on the wrong node.
+        placement = [change for change in fields if change.path.startswith(("deploy.placement", "platform"))]
+        if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
+            replaces = True
+            for change in placement:
+                change.restarts_tasks = True
+        if replaces:
+            self._replaced.add(spec.annotations.name)
+        self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+
+    @cached_property
+    def _has_pending_removal(self) -> bool:
+        """Whether an earlier deploy has pruned a service that still runs, and that this one does not take back."""
+        return any(service.is_pending_removal for service in self._undeclared())
+
+    def _review(self, edited: Service) -> None:
+        """Handles the problems that a service had before this deploy, and that the deploy does not resolve.
+
+        If the service is not working, the evaluation of its rollout is restarted in `edited`. If a user has paused its
+        update, a warning is added.
+        """
+        retry_if_unwell(self._reader, edited, self._now_ms)
+        name = name_of(edited)
+        user = edited.rollout.update.paused_by
+        if user:
+            self._result.warnings.append(
+                f"{user} has paused the update of {name}: `orch rollout resume {name}` continues it"
+            )
+
+    @cached_property
+    def _network_names(self) -> dict[str, str]:
+        stored = {network.id: network.spec.annotations.name for network in self._reader.all(Network)}
+        return stored | {network_id: name for name, network_id in self._parts.networks.items()}
+
+    def _needs_new_run(self, service: Service) -> bool:
+        """Returns whether a deploy should start a new run of a job whose spec is unchanged.
+
+        It should unless the job has a schedule, is still running, or was already run by an earlier attempt of the same
+        request.
+        """
+        if is_scheduled(service):
+            return False
+        if self._request.request_id and self._request.request_id == service.deploy_request_id:
+            return False
+        return is_job(service) and not jobs.is_in_progress(service, self._reader.find(Task, service_id=service.id))
+
+    # ---- objects missing from the file ---------------------------------------------------------------
+
+    def _undeclared(self) -> list[Service]:
+        desired = {spec.annotations.name for spec in self._spec.services}
+        undeclared = []
+        for service in self._reader.find(Service, stack_id=self._result.stack_id):
+            if name_of(service) in desired or not is_declared(service):
+                continue
+            if self._restored and is_standalone(service):
+                continue  # No release lists standalone containers, so every rollback would otherwise prune them.
+            undeclared.append(service)
+        return undeclared
+
+    def _is_pruned(self, undeclared: Service) -> bool:
+        if undeclared.is_pending_removal:
+            return True
+        return self._request.prune and name_of(undeclared) not in self._request.inactive_services
+
+    def _kept_warning(self, name: str) -> str:
+        if name in self._request.inactive_services:
+            return f"service {name} is in no active profile and keeps running: `orch service rm {name}` removes it"
+        return f"service {name} is not in the file and keeps running: --prune removes it"
+
+    def _handle_undeclared(self) -> None:
+        if self._stack is None:
+            return
+        kept: set[str] = set()
+        pruned: list[Service] = []
+        for service in self._undeclared():
+            if self._is_pruned(service):
+                pruned.append(service)
+            else:
+                kept.add(service.id)
+                self._result.warnings.append(self._kept_warning(name_of(service)))
+                self._result.warnings += two_writers(service, self._result.creates)
+        prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
+        if self._request.prune:
+            self._parts.prune(kept)
+
+
+def _count(spec: ServiceSpec) -> int:
+    return spec.mode.replicated.replicas or spec.mode.replicated_job.total_completions

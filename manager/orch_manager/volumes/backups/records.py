@@ -1,0 +1,150 @@
+"""Reads and writes the `BackupRecord` of each repository."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from orch_manager.errors import translate_errors
+from orch_manager.state.owners import owner_by_name
+from orch_manager.state.volumes.backups import policy_of, settings_of
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, copy_on, forget, has_current_copy
+from orch_manager.store.schema import copy_of
+from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.backups import schedule
+from orch_model.backups.recovery_mode import is_in_recovery_mode
+from orch_model.backups.repositories import IMAGES, STATE, repository_of, volume_of
+from orch_proto.backups_pb2 import BackupPolicy, BackupRecord, BackupSettings, SavedBackup
+from orch_proto.objects_pb2 import Volume, VolumeCopy
+from orch_rpc.errors import FailedPrecondition
+
+
+def record_of(reader: StoreReader, repository: str) -> BackupRecord:
+    """Returns an editable record, which is new if none is stored."""
+    return copy_of(reader.get(BackupRecord, repository) or BackupRecord(id=repository))
+
+
+def put(transaction: Transaction, record: BackupRecord) -> None:
+    """Stores a record, unless it is unchanged."""
+    stored = transaction.get(BackupRecord, record.id)
+    if stored is None:
+        transaction.create(record)
+    elif stored != record:
+        transaction.update(record)
+
+
+def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
+    """Forgets deleted copies. Where that ends a volume, it sets its backups apart from those of a later namesake."""
+    for volume in volumes:
+        copy = copy_on(transaction, volume, node_id)
+        forget(transaction, node_id, [volume])
+        record = record_of(transaction, repository_of(volume))
+        # The record stays for good, so a node must not get one for each name that it claims and withdraws.
+        may_have_backups = record.HasField("last") or (copy is not None and not copy.is_unconfirmed)
+        if may_have_backups and transaction.get(BackupRecord, record.id) and not volume_exists(transaction, volume):
+            times_ms = (transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
+            record.kept_until_unix_ms = max(times_ms)
+            put(transaction, record)
+
+
+def volume_exists(reader: StoreReader, volume: str) -> bool:
+    """Returns whether a volume has data in use, or has lost it."""
+    return any(copy.state in (CURRENT, LOST) for copy in copies_of(reader, volume))
+
+
+def predates_removal(reader: StoreReader, backup: SavedBackup, now_ms: int) -> bool:
+    """Returns whether a backup is of a removed volume. A removal in the future was timed by a wrong clock."""
+    return 0 < backup.time_unix_ms <= record_of(reader, backup.repository).kept_until_unix_ms <= now_ms
+
+
+def require_settings(reader: StoreReader, what: str) -> BackupSettings:
+    """Returns the target and its key.
+
+    Raises:
+        FailedPrecondition: the cluster has none.
+    """
+    settings = settings_of(reader)
+    if settings is None:
+        raise FailedPrecondition(
+            what, "the cluster has no backup target", "an admin sets one: orch backup target set URL"
+        )
+    return settings
+
+
+def writable_settings(reader: StoreReader, what: str) -> BackupSettings:
+    """Works like `require_settings`, but also fails while backups are paused."""
+    settings = require_settings(reader, what)
+    if is_in_recovery_mode(cluster_of(reader)):
+        advice = "if no other cluster writes to the target, an admin can run: orch backup resume"
+        raise FailedPrecondition(what, "backups are paused", advice)
+    return settings
+
+
+async def write(store: Store, what: str, settings: BackupSettings, change: Callable[[Transaction], None]) -> None:
+    """Records the outcome of a step.
+
+    Raises:
+        OrchError: the write failed, or the step used a target that has been replaced since.
+    """
+
+    def checked(transaction: Transaction) -> None:
+        if settings_of(transaction) != settings:
+            raise FailedPrecondition(what, "the backup target was changed meanwhile", "repeat the command")
+        change(transaction)
+
+    with translate_errors(what):
+        await store.update(checked, reason="backups")
+
+
+def policy_in_force(reader: StoreReader, record: BackupRecord) -> BackupPolicy | None:
+    """Returns the schedule that a repository follows now, if it has one."""
+    if settings_of(reader) is None or is_in_recovery_mode(cluster_of(reader)):
+        return None
+    if volume := volume_of(record.id):
+        return policy_of(reader, volume) if has_current_copy(reader, volume) else None
+    # An image never changes, so its backup does not age. Only a failure is tried again.
+    if record.id == IMAGES and not record.HasField("failure"):
+        return None
+    return schedule.STATE_POLICY
+
+
+def protected_volumes(reader: StoreReader) -> list[str]:
+    """Returns the volumes that have a policy and a copy on record, in any state."""
+    names = {copy.volume for copy in reader.all(VolumeCopy)}
+    return sorted(name for name in names if policy_of(reader, name) is not None)
+
+
+def outdated(reader: StoreReader, now_ms: int) -> list[str]:
+    """Returns the repositories whose records `replan` would change."""
+    names = {STATE, *map(repository_of, protected_volumes(reader)), *(each.id for each in reader.all(BackupRecord))}
+    return sorted(name for name in names if _planned(reader, name, now_ms) != reader.get(BackupRecord, name))
+
+
+def replan(transaction: Transaction, repositories: Iterable[str]) -> None:
+    """Brings records in line with their policies, as many as fit into the write."""
+    for name in repositories:
+        if not transaction.has_room():
+            return
+        if record := _planned(transaction, name, transaction.now_unix_ms):
+            put(transaction, record)
+        elif transaction.get(BackupRecord, name):
+            transaction.delete(BackupRecord, name)
+
+
+def _planned(reader: StoreReader, repository: str, now_ms: int) -> BackupRecord | None:
+    """Returns what a record should be. That of a removed volume stays, because its backups do."""
+    record = record_of(reader, repository)
+    policy = policy_in_force(reader, record)
+    volume = volume_of(repository)
+    if volume and policy is not None and record.last.team != owner_by_name(reader, Volume, volume):
+        record.ClearField("last")  # the new owner cannot restore it
+    if predates_removal(reader, record.last, now_ms) and volume_exists(reader, volume):
+        record.ClearField("last")  # the new volume has only the name in common with it
+    has_backups = record.HasField("last") or record.kept_until_unix_ms
+    if policy is None and not has_backups and not record.HasField("damage"):
+        return None
+    record = schedule.planned(record, policy, now_ms)
+    if repository == IMAGES:
+        record.overdue_at_unix_ms = 0
+    return record

@@ -1,0 +1,191 @@
+"""The leader service that starts the backups that are due, and owns those that clients ask for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Coroutine
+from contextlib import closing, suppress
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final
+
+from orch_manager.clock import Clock
+from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.state.task_states import node_is_up
+from orch_manager.state.volumes.backups import settings_of
+from orch_manager.state.volumes.copies import usable_copies
+from orch_manager.store.changes import Event
+from orch_manager.store.schema import Kind
+from orch_manager.store.store import Store
+from orch_manager.volumes.backups import records, schedule
+from orch_manager.volumes.backups.operations import BackupOperations
+from orch_manager.volumes.backups.steps import StepFailed, report_nothing
+from orch_model.backups.repositories import STATE, volume_of
+from orch_model.services.autoscale import was_autoscaled
+from orch_model.services.modes import is_standalone
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto.backups_pb2 import BackupRecord, BackupSettings
+from orch_proto.objects_pb2 import Node, Service, VolumeCopy
+from orch_rpc.errors import OrchError
+from orch_support import loggers
+from orch_support.cancellation import CancellationGuard, TaskGroup
+
+_log = loggers.get("backups")
+#: The least time between two looks at the schedules.
+_PAUSE_S: Final = 0.5
+#: The most, in case the clock is set.
+_IDLE_MS: Final = 600_000
+#: The state is saved early if such an object is created or deleted, or changes in one of these fields.
+_WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
+    objects.Cluster: ("spec", "root_ca", "unlock_key", "users", "teams", "recovery_mode_since_unix_ms"),
+    Node: ("spec",),
+    objects.Stack: ("current", "stopped_since_unix_ms"),
+    Service: ("spec", "rollout.phase", "has_completed", "stopped_since_unix_ms"),
+    objects.Network: ("spec",),
+    objects.Secret: ("spec",),
+    objects.Config: ("spec",),
+    objects.Volume: ("spec", "team"),
+    VolumeCopy: ("state", "generation"),
+    objects.HostCertificate: ("pem",),
+    objects.Notifications: ("receivers",),
+    objects.IssuerKeys: ("meta",),
+    objects.Login: ("meta",),
+    BackupSettings: ("meta",),
+}
+
+
+class BackupRunner:
+    """Follows the schedules while this manager leads. A new leader finds in the records what is still due."""
+
+    def __init__(self, store: Store, operations: BackupOperations, clock: Clock) -> None:
+        self._store = store
+        self._operations = operations
+        self._clock = clock
+        self._is_running = False
+        self._tasks: set[asyncio.Task[None]] = set()
+        #: The repositories whose scheduled backup is running, or waits for its turn.
+        self._started: set[str] = set()
+        self._wake = asyncio.Event()
+
+    async def run(self) -> None:
+        """Runs until cancelled. Without a target, it only waits for one."""
+        self._is_running = True
+        self._operations.known_states = ()
+        try:
+            with closing(self._store.signal(BackupSettings)) as signal:
+                while settings_of(self._store) is None:
+                    await signal.wait()
+            # The previous leader may not have saved its last changes.
+            self._operations.state_changed_at_ms = self._clock.unix_ms()
+            async with TaskGroup() as group:
+                group.create_task(self._watch(), name="backup-changes")
+                await self._follow_schedules()
+        finally:
+            self._is_running = False
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            self._started.clear()
+
+    def start(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        """Starts work that ends with this manager's leadership. It runs as the leader, and not as the caller.
+
+        Raises:
+            LeaderRequired: this manager does not lead.
+        """
+        if not self._is_running:
+            raise LeaderRequired(what)
+        task = asyncio.create_task(work(), name="backup", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _watch(self) -> None:
+        with self._store.watch(*_WORTH_SAVING, BackupRecord) as watch:
+            async for event in watch:
+                if not isinstance(event, Event) or is_worth_saving(event):
+                    self._operations.state_changed_at_ms = self._operations.state_changed_at_ms or self._clock.unix_ms()
+                    self._wake.set()
+                elif event.kind in (BackupRecord, VolumeCopy, Node):
+                    self._wake.set()
+
+    async def _follow_schedules(self) -> None:
+        while True:
+            self._wake.clear()
+            wait_ms = defaults.BACKUP_RETRY_MS
+            try:
+                with CancellationGuard():
+                    await self._replan()
+                    wait_ms = self._start_due()
+            except OrchError as error:
+                _log.warning("backup.planning_failed", reason=error)
+            except Exception as error:  # the next leader would fail on the same state
+                _log.exception("backup.planning_failed", error)
+            await asyncio.sleep(_PAUSE_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_ms / 1000 - _PAUSE_S):
+                    await self._wake.wait()
+
+    async def _replan(self) -> None:
+        if names := await self._store.read_in_thread("", partial(records.outdated, self._store, self._clock.unix_ms())):
+            with translate_errors("cannot plan backups"):
+                await self._store.update(partial(records.replan, repositories=names), reason="backups", in_thread=True)
+
+    def _start_due(self) -> int:
+        """Starts what is due, and returns the milliseconds until more is."""
+        now_ms = self._clock.unix_ms()
+        wait_ms = _IDLE_MS
+        for record in sorted(self._store.all(BackupRecord), key=lambda record: record.due_at_unix_ms):
+            repository = record.id if volume_of(record.id) else STATE
+            if not record.due_at_unix_ms or repository in self._started:
+                continue
+            due_ms = record.due_at_unix_ms
+            if record.id == STATE:
+                due_ms = schedule.state_due_ms(record, self._operations.state_changed_at_ms)
+            if due_ms > now_ms:
+                wait_ms = min(wait_ms, due_ms - now_ms)
+            elif not self._must_wait(record):
+                self._started.add(repository)
+                self.start("cannot start a backup", partial(self._save, repository))
+        return wait_ms
+
+    def _must_wait(self, record: BackupRecord) -> bool:
+        """Returns whether a transfer has locked a volume, or its node is down and that is already on record."""
+        for copy in usable_copies(self._store, volume_of(record.id)):
+            is_down = not node_is_up(self._store.get(Node, copy.node_id))
+            if copy.HasField("lock") or (is_down and record.HasField("failure")):
+                return True
+        return False
+
+    async def _save(self, repository: str) -> None:
+        try:
+            with suppress(StepFailed), CancellationGuard():  # its record has the time of the next attempt
+                if volume := volume_of(repository):
+                    group = await self._operations.find_group(volume)
+                    await self._operations.save_group(group, report_nothing, only_if_due=True)
+                else:
+                    await self._operations.save_state(report_nothing)
+        except Exception as error:  # nothing is on record, so the backup is still due
+            if isinstance(error, OrchError):
+                _log.warning("backup.interrupted", repository=repository, reason=error)
+            else:
+                _log.exception("backup.crashed", error)
+            await asyncio.sleep(defaults.BACKUP_RETRY_MS / 1000)
+        self._started.discard(repository)
+        self._wake.set()
+
+
+def is_worth_saving(event: Event) -> bool:
+    """Returns whether a change should not wait for the hourly backup. Containers and autoscaling never rest."""
+    old, new = event.old, event.new
+    item = new or old
+    if event.kind not in _WORTH_SAVING or (isinstance(item, Service) and is_standalone(item)):
+        return False
+    if old is None or new is None:
+        return True
+    if isinstance(old, Service) and isinstance(new, Service) and was_autoscaled(old, new):
+        return False
+    read_fields = attrgetter(*_WORTH_SAVING[event.kind])
+    return bool(read_fields(old) != read_fields(new))

@@ -1,0 +1,193 @@
+"""The leader service that switches a volume to its standby when its lease has ended. See decision 108."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from orch_manager.clock import Clock
+from orch_manager.dispatcher.leases import Leases, has_failover
+from orch_manager.state.task_states import node_is_up
+from orch_manager.state.volumes.backups import volumes_of_records
+from orch_manager.state.volumes.copies import copies_of, copy_on, node_name
+from orch_manager.state.volumes.protection import has_enough_managers, has_standby, policies_of
+from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
+from orch_manager.volumes.standbys.groups import StandbyGroup, group_of, group_of_copies
+from orch_proto import defaults
+from orch_proto.control_pb2 import FailoverTrouble
+from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
+from orch_rpc.errors import OrchError
+from orch_support import loggers
+from orch_support.cancellation import CancellationGuard, TaskGroup
+from orch_support.units import format_duration_ms
+
+_log = loggers.get("leases")
+#: How often the leases are examined between two renewals.
+_CHECKS_PER_RENEWAL: Final = 5
+
+
+def refusal_reason(reader: StoreReader, group: StandbyGroup, copies: Sequence[VolumeCopy], ended_unix_ms: int) -> str:
+    """Returns why a person must decide on a group whose leases ended no later than a time, or an empty string."""
+    for copy in copies:
+        if why := _copy_refusal(reader, copy):
+            return why
+    standby = group.standby
+    target = reader.get(Node, standby.node_id)
+    if not standby.snapshot_id or target is None:
+        return "it has no standby"
+    if not node_is_up(target):
+        return f"its standby is on {node_name(reader, target.id)}, which is down"
+    allowed_ms = min(policies_of(reader, copy.volume).failover.max_loss_ms for copy in copies)
+    loss_ms = ended_unix_ms - standby.taken_at_unix_ms
+    if loss_ms > allowed_ms and not standby.is_final:
+        return (
+            f"the writes of up to {format_duration_ms(loss_ms - loss_ms % 1000 + 1000)} would be missing, "
+            f"and max_loss is {format_duration_ms(allowed_ms)}"
+        )
+    return ""
+
+
+def _copy_refusal(reader: StoreReader, copy: VolumeCopy) -> str:
+    if not has_failover(reader, copy):
+        return f"{copy.volume} is mounted with it, and has no failover"
+    if not copy.is_leased:
+        node = node_name(reader, copy.node_id)
+        return f"{node} had no lease for {copy.volume} when it was last heard, so its tasks may still be serving"
+    return f"{copy.volume} is being moved or restored" if copy.HasField("lock") else ""
+
+
+class AutomaticFailovers:
+    """Watches the leases while this manager leads.
+
+    Args:
+        store: the cluster state.
+        leases: knows when each lease ends.
+        fail_over: switches a volume's group to a snapshot, given the volume's name and the snapshot's ID.
+        clock: the time source.
+    """
+
+    def __init__(
+        self, store: Store, leases: Leases, fail_over: Callable[[str, str], Awaitable[object]], clock: Clock
+    ) -> None:
+        self._store = store
+        self._leases = leases
+        self._fail_over = fail_over
+        self._clock = clock
+        #: The volumes that would not fail over now. It is replaced, never changed, so threads may read it.
+        self.troubles: Sequence[FailoverTrouble] = ()
+        self._running: set[str] = set()
+        #: Why the last attempt failed, and since when each copy has lacked a lease, by the copy's ID.
+        self._failures: dict[str, str] = {}
+        self._unleased_since_s: dict[str, float] = {}
+
+    async def run(self) -> None:
+        """Runs until cancelled. Without a volume that has `failover`, it only waits for one."""
+        try:
+            with closing(self._store.signal(Volume)) as signal:
+                async with TaskGroup() as tasks:
+                    while True:
+                        on_btrfs = self._store.find(Volume, btrfs=True)  # `failover` requires `standby`
+                        records = [each for each in on_btrfs if each.spec.HasField("failover")]
+                        await self._examine(records, tasks)
+                        if not records:
+                            await signal.wait()
+                        await asyncio.sleep(defaults.LEASE_MS / defaults.LEASE_RENEWALS / _CHECKS_PER_RENEWAL / 1000)
+        finally:
+            self.troubles = ()
+            self._running.clear()
+            self._failures.clear()
+            self._unleased_since_s.clear()
+
+    def _copies(self, records: Sequence[Volume]) -> list[VolumeCopy]:
+        volumes = volumes_of_records(self._store, *records)
+        return [copy for name in volumes for copy in copies_of(self._store, name) if has_failover(self._store, copy)]
+
+    async def _examine(self, records: Sequence[Volume], tasks: TaskGroup) -> None:
+        """A team can have thousands of copies, so they share the event loop. `_decide` reads each of them again."""
+        copies = await self._store.read_in_thread("", partial(self._copies, records)) if records else []
+        now_s = self._clock.monotonic_s()
+        since_s = self._unleased_since_s
+        self._unleased_since_s = {copy.id: since_s.get(copy.id, now_s) for copy in copies if not copy.is_leased}
+        ended = {copy.id for copy in copies if copy.is_leased and not self._leases.wait_s([copy])}
+        self._failures = {key: why for key, why in self._failures.items() if key in ended}
+        for copy in {copy.node_id: copy for copy in copies if not copy.is_leased}.values():
+            self._leases.offer(copy)  # one prompt covers all copies of a node
+        troubles = []
+        decided: dict[str, str] = {}
+        for copy in copies:
+            await asyncio.sleep(0)
+            is_silent = copy.id in ended or (not copy.is_leased and not self._is_up(copy))
+            why = await self._start_failover(copy, tasks, decided) if is_silent else self._why_unleased(copy, now_s)
+            if why:
+                trouble = FailoverTrouble(volume=copy.volume, node_id=copy.node_id, why=why, is_due=is_silent)
+                trouble.has_lease_ended = copy.id in ended
+                trouble.standby_node_id = copy.standby.node_id if has_standby(self._store, copy) else ""
+                troubles.append(trouble)
+        self.troubles = troubles
+
+    def _is_up(self, copy: VolumeCopy) -> bool:
+        return node_is_up(self._store.get(Node, copy.node_id))
+
+    def _why_unleased(self, copy: VolumeCopy, now_s: float) -> str:
+        """Returns why a copy on a working node lacks its lease. Restarts and migrations may take a while."""
+        if not has_enough_managers(self._store):
+            return f"the cluster has fewer than {defaults.FAILOVER_MANAGERS} managers"
+        if now_s - self._unleased_since_s.get(copy.id, now_s) > defaults.LEASE_MS / 1000:
+            return f"{node_name(self._store, copy.node_id)} has not set up its lease"
+        return ""
+
+    async def _start_failover(self, copy: VolumeCopy, tasks: TaskGroup, decided: dict[str, str]) -> str:
+        """Starts the failover of a copy's group if it is due. Returns what stands in its way.
+
+        `decided` collects this round's reasons by volume, so that each group is searched once.
+        """
+        if copy.volume in self._running or copy.lock.is_failover:
+            return self._failures.get(copy.id, "")
+        if copy.volume not in decided:
+            try:
+                group = await self._store.read_in_thread("", partial(group_of, self._store, copy.volume))
+            except OrchError as error:
+                return error.why
+            is_due, why = self._decide(group)
+            decided.update(dict.fromkeys(group.volumes, why))
+            if is_due and self._running.isdisjoint(group.volumes):
+                self._running.update(group.volumes)
+                tasks.create_task(self._attempt(copy, group), name="failover")
+        return decided[copy.volume] or self._failures.get(copy.id, "")
+
+    def _decide(self, group: StandbyGroup) -> tuple[bool, str]:
+        """Returns whether a group may fail over now, and if not, why. A running lease needs no reason."""
+        copies = [copy_on(self._store, name, group.node_id) or VolumeCopy() for name in group.volumes]
+        if group_of_copies(self._store, copies) != group:
+            return False, ""  # it has changed since the search, so the next round decides
+        leased = [copy for copy in copies if copy.is_leased]
+        if self._leases.wait_s(leased):
+            return False, ""
+        now_s = self._clock.monotonic_s()
+        ended_s = max(map(self._leases.ends_s, leased), default=now_s)
+        why = refusal_reason(self._store, group, copies, self._clock.unix_ms() - round(1000 * (now_s - ended_s)))
+        return not why, why
+
+    async def _attempt(self, copy: VolumeCopy, group: StandbyGroup) -> None:
+        try:
+            # A renewal may have come since this task was created. From this check to `end`, nothing is awaited.
+            is_due, _ = self._decide(group)
+            if is_due:
+                with CancellationGuard():
+                    async with self._leases.end(group.volumes):
+                        _log.warning("volume.failing_over", volumes=list(group.volumes), node=group.node_id)
+                        await self._fail_over(copy.volume, group.standby.snapshot_id)
+        except Exception as error:
+            if isinstance(error, OrchError):
+                _log.warning("volume.failover_failed", volume=copy.volume, reason=error)
+            else:
+                _log.exception("volume.failover_crashed", error)
+            self._failures[copy.id] = error.why if isinstance(error, OrchError) else "see the leader's log"
+            # The old node can renew its lease meanwhile.
+            await asyncio.sleep(defaults.LEASE_MARGIN_MS / 1000)
+        finally:
+            self._running.difference_update(group.volumes)
