@@ -26,9 +26,9 @@ from orch_proto.backups_pb2 import (
     SavedBackup,
     SetBackupTargetRequest,
 )
-from orch_proto.control_pb2 import TransferVolumeRequest, VolumeTransfer
+from orch_proto.control_pb2 import RemoveRequest, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_ON_FAILURE
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
@@ -409,17 +409,41 @@ async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(harness
 
 
 @with_target
-async def test_an_import_makes_a_backup_due(harness: Harness) -> None:
-    """The last backup has the data that was replaced. After a restore, it still has what the user may want back."""
-    await harness.protect()
+async def test_a_restore_or_an_import_makes_a_backup_due(harness: Harness) -> None:
+    """The last backup has the data that was replaced. In recovery mode, the backup waits for `orch backup resume`."""
+    await harness.protect(database(volume="shop_data"))
     api = harness.control.transfers
     upload = AsyncMock(read=AsyncMock(return_value=TransferVolumeRequest(input={"end_of_data": True})))
-    for kind, count in ((VolumeTransfer.KIND_RESTORE, 1), (VolumeTransfer.KIND_IMPORT, 2)):
+
+    async def backups_after(kind: VolumeTransfer.Kind.ValueType) -> int:
         streams = Nodes(api.registry, api.broker)
         request = VolumeTransfer(kind=kind, name="shop_data", force=True)
         await streams.run_unattended(api.transfer(streams, request).run(upload))
         await asyncio.sleep(10)
-        assert harness.count(BackupCall.STEP_SAVE_VOLUMES) == count
+        return harness.count(SAVE)
+
+    assert await backups_after(VolumeTransfer.KIND_IMPORT) == 2
+    assert await backups_after(VolumeTransfer.KIND_RESTORE) == 3
+    harness.cluster.agents[2].connected = False
+    await asyncio.sleep(DOWN_S + 10)
+    await harness.control.Remove(RemoveRequest(kind=OBJECT_KIND_NODE, reference="node2", force=True), None)
+    await asyncio.sleep(10)
+    assert await backups_after(VolumeTransfer.KIND_RESTORE) == 4
+
+    await harness.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
+    assert await backups_after(VolumeTransfer.KIND_RESTORE) == 4
+    await harness.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
+    await asyncio.sleep(10)
+    assert harness.count(SAVE) == 5
+
+
+@with_target
+async def test_removing_the_target_ends_recovery_mode(harness: Harness) -> None:
+    """Otherwise scheduled jobs would stay paused."""
+    await harness.set_target()
+    await harness.cluster.store.update(lambda each: _set_pause(each, each.now_unix_ms), reason="restore")
+    await harness.control.SetBackupTarget(SetBackupTargetRequest(), None)
+    assert not (await harness.control.ResumeBackups(ResumeBackupsRequest(), None)).was_paused
 
 
 @with_target

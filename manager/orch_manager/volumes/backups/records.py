@@ -109,6 +109,18 @@ def policy_in_force(reader: StoreReader, record: BackupRecord) -> BackupPolicy |
     return schedule.STATE_POLICY
 
 
+def make_due(transaction: Transaction, repositories: Iterable[str]) -> None:
+    """Makes the next backup of these repositories due now, for as many of them as fit into the transaction.
+
+    This follows the replacement of a volume's data. Its newest backup then has the old data, such as a mistake that a
+    restore has undone, and the next restore would bring that back. Nothing becomes due in recovery mode.
+    """
+    for name in repositories:
+        stored = transaction.get(BackupRecord, name)
+        if stored and policy_in_force(transaction, stored) is not None and transaction.has_room():
+            put(transaction, schedule.due_now(stored, transaction.now_unix_ms))
+
+
 def protected_volumes(reader: StoreReader) -> list[str]:
     """Returns the volumes that have a policy and a copy on record, in any state."""
     names = {copy.volume for copy in reader.all(VolumeCopy)}

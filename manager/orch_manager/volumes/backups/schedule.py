@@ -55,9 +55,9 @@ def planned(stored: BackupRecord, policy: BackupPolicy | None, now_ms: int) -> B
 
 
 def due_now(stored: BackupRecord, now_ms: int) -> BackupRecord:
-    """Returns a record whose next backup does not wait for the schedule, if it has one."""
+    """Returns a record whose next backup does not wait for the schedule."""
     record = copy_of(stored)
-    record.due_at_unix_ms = min(stored.due_at_unix_ms, now_ms)
+    record.due_at_unix_ms = min(stored.due_at_unix_ms or now_ms, now_ms)
     return record
 
 

@@ -23,7 +23,7 @@ from orch_manager.volumes.backups import records
 from orch_manager.volumes.backups.steps import BackupSteps, StepFailed, backup_call, require_node_up
 from orch_model.backups.causes import Cause
 from orch_model.backups.recovery_mode import is_in_recovery_mode
-from orch_model.backups.repositories import STATE
+from orch_model.backups.repositories import STATE, volume_of
 from orch_model.backups.targets import is_directory, target_problem
 from orch_model.status.problem import duration
 from orch_model.volumes.policies import record_name
@@ -83,7 +83,7 @@ class TargetChanges:
                     advice = f"{error.advice}; orch backup target set URL changes the target or its credentials"
                     raise FailedPrecondition(_RESUME, error.why, advice) from error
             with translate_errors(_RESUME):
-                await self._store.update(partial(_set_pause, since_ms=0), reason="resume backups")
+                await self._store.update(_resume, reason="resume backups", in_thread=True)
             return True
 
     async def _set(self, request: SetBackupTargetRequest) -> BackupTargetResponse:
@@ -254,6 +254,14 @@ def _remove(transaction: Transaction) -> None:
         transaction.delete(BackupRecord, record.id)
     if settings := settings_of(transaction):
         transaction.delete(BackupSettings, settings.id)
+    if is_in_recovery_mode(cluster_of(transaction)):
+        _set_pause(transaction, 0)
+
+
+def _resume(transaction: Transaction) -> None:
+    """Ends recovery mode, and makes a backup of every volume due, because any of them may have been restored."""
+    _set_pause(transaction, 0)
+    records.make_due(transaction, [each.id for each in transaction.all(BackupRecord) if volume_of(each.id)])
 
 
 def _set_pause(transaction: Transaction, since_ms: int) -> None:

@@ -29,7 +29,7 @@ from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.backups import schedule
+from orch_manager.volumes.backups import records
 from orch_manager.volumes.operations.planning import (
     Plan,
     check_mounting_tasks,
@@ -44,7 +44,6 @@ from orch_model.services.modes import is_standalone, slot_of
 from orch_model.services.revisions import has_fallback, waits_for_data
 from orch_model.services.standalone_runs import carry_over
 from orch_model.services.stop_delay import has_polling_proxy
-from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeLock
 from orch_rpc.errors import FailedPrecondition, OrchError
@@ -219,11 +218,8 @@ class VolumeLocks:
                 )
             for volume in plan.subvolumes:
                 _record_subvolume(transaction, plan, volume)
-            # After a failover or an import, the last backup has data that is out of use. It must not stay the latest.
-            if plan.snapshot_id or (plan.is_import and not plan.backup_time_unix_ms):
-                for volume in plan.volumes:
-                    if stored := transaction.get(BackupRecord, repository_of(volume)):
-                        transaction.update(schedule.due_now(stored, transaction.now_unix_ms))
+            if plan.is_import:  # Restores and failovers count as imports too.
+                records.make_due(transaction, map(repository_of, plan.volumes))
             _clear_unschedulable(transaction, plan)
 
         await self._write(plan, write)

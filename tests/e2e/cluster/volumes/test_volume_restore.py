@@ -83,7 +83,7 @@ def test_a_restore_can_be_undone(cluster: Playground) -> None:
     cluster.orch("stack", "start", "shop")
     assert rows(cluster) == {"later"}
     follow(cluster, output, "To delete it")
-    # The imports have made a backup due, and the other tests need the first data in the newest one.
+    # The restore and the imports have made a backup due, and the other tests need the first data in the newest one.
     write(cluster, "saved")
     cluster.orch("backup", "run", "shop_data")
 
