@@ -152,7 +152,7 @@ class BackupApi:
             if volume not in tried:
                 with outputs.noting_errors():
                     group = await self.operations.find_group(volume)
-                    tried.update(group.generations)
+                    tried.update(group.volumes)
                     await self.operations.save_group(group, outputs.report)
         if not tried and (volumes or outputs.team):
             return

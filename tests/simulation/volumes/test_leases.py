@@ -19,7 +19,8 @@ from orch_consensus.errors import ConsensusError, ExternalDatastoreError
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED, new_copy
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.standbys.groups import StandbyGroup, group_of
+from orch_manager.volumes.groups import VolumeGroup
+from orch_manager.volumes.standbys.groups import group_of
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import LeaseRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
@@ -445,7 +446,7 @@ async def test_a_failover_searches_its_group_in_a_thread(harness: LeaseHarness) 
     """A team decides how long that takes, and every leader would stall until the node returns."""
     in_thread = []
 
-    def search(reader: StoreReader, volume: str) -> StandbyGroup:
+    def search(reader: StoreReader, volume: str) -> VolumeGroup:
         in_thread.append(harness.store._view.frozen is not None)
         return group_of(reader, volume)
 
@@ -462,7 +463,7 @@ async def test_a_renewal_during_the_search_for_the_group_prevents_the_failover(h
 
     async def slow_read(owner: str, function: Callable[[], object]) -> object:
         result = await read(owner, function)
-        if isinstance(result, StandbyGroup):
+        if isinstance(result, VolumeGroup):
             harness.connect()
             await asyncio.sleep(10)
         return result

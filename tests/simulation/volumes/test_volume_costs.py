@@ -14,8 +14,8 @@ from orch_manager.state.volumes import copies as volume_copies
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.backups.groups import group_of
-from orch_model.templates.placeholders import expand
+from orch_manager.volumes import groups
+from orch_manager.volumes.backups.groups import backup_group
 from orch_model.volumes.policies import SLOT
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Volume
@@ -68,9 +68,9 @@ async def test_the_cost_of_a_group_is_linear_in_a_tasks_mounts(harness: Harness)
     for number in range(29):
         spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"shop_{number}", target=f"/{number}")
     await harness.protect(spec)
-    with patch.object(volume_copies, "expand", wraps=expand) as expanded:
-        assert len(group_of(harness.cluster.store, "cannot save it", "shop_data").generations) == 30
-    assert expanded.call_count < 30 * 30
+    with patch.object(groups, "volume_sources", wraps=volume_copies.volume_sources) as read_mounts:
+        assert len(backup_group(harness.cluster.store, "cannot save it", "shop_data").volumes) == 30
+    assert 0 < read_mounts.call_count < 5
 
 
 @with_target

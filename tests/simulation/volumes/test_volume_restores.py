@@ -87,6 +87,9 @@ async def test_a_restore_keeps_what_it_replaces(cluster: SimulatedCluster) -> No
 @simulated
 async def test_a_backup_of_a_removed_volume_replaces_a_new_one_only_on_request(cluster: SimulatedCluster) -> None:
     """That also holds for another volume of the group. A volume that has no successor simply comes back."""
+    spec = database()
+    spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="wal", target="/wal")
+    await deploy(cluster, spec)
     for name in ("data", "gone"):
         record = BackupRecord(id=repository_of(name), kept_until_unix_ms=1800)
         await cluster.store.update(partial(records.put, record=record), reason="test")
@@ -167,6 +170,17 @@ async def test_a_forged_group_restores_no_other_volume(cluster: SimulatedCluster
     """A node can write any tags, but only in the repositories of its own volumes."""
     backups = [saved(), saved(time_ms=2000, group=PAIR), saved("wal", 2000, group=["wal"])]
     assert [each.name for each in await restore(cluster, backups)] == ["data"]
+
+
+@simulated
+async def test_a_restore_rewinds_no_volume_outside_the_group(cluster: SimulatedCluster) -> None:
+    """An older backup may have joined them. Once no service writes either volume, the backup's group counts."""
+    await deploy(cluster, database(), database("other", volume="wal", on="node2"))
+    backups = [saved(each, group=PAIR) for each in PAIR]
+    assert [each.name for each in await restore(cluster, backups)] == ["data"]
+    await deploy(cluster, database(volume="new"), database("other", volume="newer"))
+    await asyncio.sleep(120)  # until the stable revisions are replaced
+    assert [each.name for each in await restore(cluster, backups)] == ["data", "wal"]
 
 
 @simulated

@@ -178,7 +178,7 @@ async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) 
     getattr(agent.mode, "global").SetInParent()
     await deploy(cluster, both)
     await deploy(cluster, both, archiver, agent)
-    assert planning.with_companions(cluster.store, "data", "node2") == ("data", "wal", "old")
+    assert planning.volumes_to_move(cluster.store, "data", "node2") == ("data", "old", "wal")
     assert planning.movable_volumes(cluster.store, "node2") == ["data", "old", "wal"]
 
 
@@ -216,4 +216,4 @@ async def test_the_search_for_companions_ends_at_what_a_node_can_move(cluster: S
         many.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"part{number}", target=f"/part{number}")
     await deploy(cluster, many)
     with pytest.raises(FailedPrecondition, match="more than 16 volumes"):
-        planning.with_companions(cluster.store, "data", "node2")
+        planning.volumes_to_move(cluster.store, "data", "node2")

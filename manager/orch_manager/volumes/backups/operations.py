@@ -22,9 +22,10 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records, schedule
 from orch_manager.volumes.backups.base_images import base_images
-from orch_manager.volumes.backups.groups import Group, group_of
+from orch_manager.volumes.backups.groups import backup_group
 from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.backups.steps import BackupSteps, Reporter, StepFailed, backup_call
+from orch_manager.volumes.groups import VolumeGroup
 from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_proto import defaults
@@ -78,18 +79,19 @@ class BackupOperations:
 
     # ---- volumes -------------------------------------------------------------------------------------
 
-    async def find_group(self, volume: str) -> Group:
+    async def find_group(self, volume: str) -> VolumeGroup:
         """Returns the volumes that are saved with this one."""
         what = f"cannot back up volume {volume}"
         async with self._attempt(what, [repository_of(volume)]):
             # All of a team's volumes can be due at once, so they take turns.
             owner = f"backups of {owner_by_name(self._store, Volume, volume)}"
-            return await self._store.read_in_thread(owner, partial(group_of, self._store, what, volume))
+            return await self._store.read_in_thread(owner, partial(backup_group, self._store, what, volume))
 
-    async def save_group(self, group: Group, report: Reporter, *, only_if_due: bool = False) -> None:
+    async def save_group(self, group: VolumeGroup, report: Reporter, *, only_if_due: bool = False) -> None:
         """Saves a group. With `only_if_due`, a backup that has ended while this one waited makes it unnecessary."""
-        what = f"cannot back up volume {', '.join(group.generations)}"
-        names = group.repositories
+        what = f"cannot back up volume {', '.join(group.volumes)}"
+        names = [repository_of(volume) for volume in group.volumes]
+        policies = [each.backup for each in group.policies]
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
         async with (
             self._locked(report, *names, group.node_id),
@@ -102,15 +104,15 @@ class BackupOperations:
             if not group.is_current(self._store):
                 raise replaced
             call = backup_call(settings, BackupCall.STEP_SAVE_VOLUMES, *names)
-            call.description.CopyFrom(SavedBackup(team=group.team, group=group.generations))
-            call.max_pause_ms = min(each.max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS for each in group.policies)
+            call.description.CopyFrom(SavedBackup(team=group.team, group=group.volumes))
+            call.max_pause_ms = min(each.max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS for each in policies)
             saved = await self._save(what, group.node_id, call, report)
             if not group.is_current(self._store):
                 await self._discard(what, settings, saved)
                 raise replaced
             await self._record(what, settings, saved, report)
             for name in names:
-                await self._forget(settings, name, group.node_id, report, keep=schedule.retention(group.policies))
+                await self._forget(settings, name, group.node_id, report, keep=schedule.retention(policies))
 
     @asynccontextmanager
     async def _concurrency_limit(self) -> AsyncIterator[None]:

@@ -93,7 +93,7 @@ class Conversion(Move):
 
     async def _pending(self, name: str, node_id: str) -> list[VolumeCopy]:
         """Returns the copies to convert. One that its node has converted already only needs its record."""
-        names = await self._read(planning.with_companions, name, node_id)
+        names = await self._read(planning.volumes_to_move, name, node_id)
         await self._check_access(names, node_id)
         pending = []
         for copy in filter(None, (copy_on(self._store, each, node_id) for each in names)):

@@ -17,6 +17,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups.records import record_of
+from orch_manager.volumes.groups import volume_group
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.moves import Move
 from orch_manager.volumes.operations.planning import Plan
@@ -52,7 +53,7 @@ async def fail_over(parts: LeaderParts, volume: str, *, snapshot_id: str = "") -
 
 
 def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCopy]:
-    """Returns a volume's current or lost copy, followed by the others that are in the same snapshot.
+    """Returns a volume's current or lost copy, followed by the members of its group that are in the same snapshot.
 
     Raises:
         OrchError: it has no standby.
@@ -71,12 +72,11 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
         advice = "add `x-orch: {standby: 1m}` to the volume in its stack file, and deploy that"
         raise FailedPrecondition(what, "it has no standby", advice)
 
-    def is_companion(copy: VolumeCopy) -> bool:
+    def is_in_snapshot(copy: VolumeCopy) -> bool:
         is_same = (copy.standby.node_id, copy.standby.snapshot_id) == (named.standby.node_id, named.standby.snapshot_id)
-        return is_same and copy.id != named.id and known_state(copy) in (CURRENT, LOST)
+        return is_same and known_state(copy) in (CURRENT, LOST)
 
-    beside = sorted(reader.find(VolumeCopy, node_id=named.node_id), key=lambda copy: copy.volume)
-    return [named, *filter(is_companion, beside)]
+    return [named, *(copy for copy in volume_group(reader, named, is_in_snapshot).copies if copy.id != named.id)]
 
 
 class _Answer(Enum):
@@ -248,7 +248,7 @@ class FailoverDryRun(Failover):
 
     async def _move_to_standby(self, source: str, target: str) -> None:
         old, new = self._name(source), self._name(target)
-        for name in await self._read(planning.with_companions, self._request.name, source):
+        for name in await self._read(planning.volumes_to_move, self._request.name, source):
             self._result.volumes.add(name=name, source=old, target=new)
         self._result.summary = f"{old} answers, so this is a move to the standby on {new}. Nothing is lost."
 

@@ -24,10 +24,10 @@ from orch_manager.state.volumes.copies import (
 )
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.operations.transfer import Transfer
-from orch_manager.volumes.standbys.groups import group_of_copies
 from orch_manager.volumes.standbys.sending import refresh_during_move, send_snapshot
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
@@ -107,7 +107,7 @@ class Move(Transfer):
         if await self._read(planning.is_bound_to_node, name, source):
             why = "it belongs to a global service, which has a separate copy on each node"
             raise FailedPrecondition(self._what, why, "export it, and import it with --node NODE --force")
-        volumes = await self._read(planning.with_companions, name, source)
+        volumes = await self._read(planning.volumes_to_move, name, source)
         await self._check_access(volumes, source)
         targets = [target] if target else await self._read(self._suitable_targets, volumes, source)
         plan = Plan(self._what, volumes, source, "", force)
@@ -221,7 +221,8 @@ class Move(Transfer):
 
     async def _send(self, plan: Plan) -> VolumeStandby:
         copies = [copy_on(self._store, name, plan.source) or new_copy(name, plan.source) for name in plan.subvolumes]
-        return await send_snapshot(self._streams, group_of_copies(self._store, copies), plan.target, what=plan.what)
+        group = VolumeGroup.from_copies(self._store, copies)
+        return await send_snapshot(self._streams, group, plan.target, what=plan.what)
 
     async def _send_last_snapshot(self, plan: Plan) -> VolumeStandby:
         """The node is asked about its tasks, because the wait for them also ends if it counts as down for a moment."""

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
 from orch_manager.control_loops.data_safety.copies import dependent_tasks
-from orch_manager.control_loops.data_safety.survey import Survey, may_run
+from orch_manager.control_loops.data_safety.survey import Survey
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.releases.revision_choice import is_lost
@@ -20,6 +20,7 @@ from orch_manager.state.volumes.copies import (
     copy_on,
     current_copies,
     local_volumes,
+    new_copy,
     node_name,
     require_deletable,
     require_room,
@@ -27,6 +28,7 @@ from orch_manager.state.volumes.copies import (
 from orch_manager.state.volumes.protection import is_volume_protected, policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.volumes.groups import volume_group
 from orch_model.enums import enum_word
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
@@ -176,24 +178,21 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
     return list(found.values())
 
 
-def _waiting_tasks(reader: StoreReader, volume: str, node_id: str) -> Iterator[Task]:
-    """Yields the replicas that would use a copy if their placement allowed it, and the members of their pods."""
-    for task in dependent_tasks(reader, [volume], node_id):
-        service = reader.get(Service, task.service_id)
-        if service and may_run(reader, service, task.slot):
-            yield from member_examples(reader, task)
+def volumes_to_move(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
+    """Returns a volume, followed by the others that must leave a node with it.
 
-
-def with_companions(reader: StoreReader, volume: str, node_id: str) -> tuple[str, ...]:
-    """Returns a volume and those that must move with it, because a task or a pod needs them on the same node.
+    These are its group, and the volumes from which a move would otherwise separate a reader, a job or a container.
 
     Raises:
         FailedPrecondition: they are more than a node copies at once.
     """
     group = [volume]
-    for member in group:  # the list grows, because a companion may have companions of its own
-        tasks = dependents(reader, [member], node_id) or _waiting_tasks(reader, member, node_id)
-        needed = {name for task in tasks if task.slot for name in local_volumes(task)}
+    for member in group:  # The list grows during the loop, because other tasks may mount an added volume.
+        first = copy_on(reader, member, node_id) or new_copy(member, node_id)
+        needed = set(volume_group(reader, first, lambda copy: copy.state == CURRENT).volumes)
+        needed.update(
+            name for task in dependents(reader, [member], node_id) if task.slot for name in local_volumes(task)
+        )
         copies = (copy_on(reader, name, node_id) for name in sorted(needed.difference(group)))
         group.extend(copy.volume for copy in copies if copy and copy.state == CURRENT)
         if len(group) > defaults.VOLUME_TRANSFERS:

@@ -22,6 +22,7 @@ from orch_manager.state.volumes.copies import (
 from orch_manager.store.tables import StoreReader
 from orch_manager.volumes.backups.records import predates_removal, record_of, volume_exists
 from orch_manager.volumes.backups.steps import BackupSteps, require_node_up
+from orch_manager.volumes.groups import written_with
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.operations.transfer import LeaderParts, Transfer
@@ -83,13 +84,16 @@ class Restore(Transfer):
         listed = {request.name: candidates}
         for backup in reversed(candidates):
             group = list(dict.fromkeys([request.name, *backup.group]))
-            for name in group:
+            members = await self._read(_restored_together, group)
+            for name in members:
                 if name not in listed:
                     await self._check_name(name)  # a node has written the list of the group
                     listed[name] = self._owned(await self._list(settings, name), name)
-            found = {name: each for name in group for each in listed[name] if _are_saved_together(each, backup)}
-            if len(found) < len(group):
+            found = {name: each for name in members for each in listed[name] if _are_saved_together(each, backup)}
+            if len(found) < len(members):
                 continue
+            if others := ", ".join(name for name in group if name not in members):
+                await self._warn(f"{others} stays as it is: it was saved at the same time, but is in another group")
             if backup is not candidates[-1]:
                 newest = backup_time(candidates[-1].time_unix_ms)
                 await self._warn(f"the backup of {newest} lacks a volume of its group, so an earlier one is used")
@@ -318,6 +322,23 @@ def _stopped_services(reader: StoreReader, volumes: Sequence[str], node_ids: Seq
     task_ids = {task.id for task in planning.mounting_tasks(reader, volumes, *node_ids)}
     live = (task for node_id in node_ids for task in reader.find(Task, node_id=node_id) if should_run(task))
     return sorted({task.service_name for task in live if task.id in task_ids or task.target_task_id in task_ids})
+
+
+def _restored_together(reader: StoreReader, saved: Sequence[str]) -> list[str]:
+    """Returns the volumes of one backup that are restored with the first of them.
+
+    Services may have changed since the backup, so today's group decides. Only for volumes that no service writes any
+    more, as after the removal of their stack, is the backup the best record of what belongs together.
+    """
+    group = written_with(reader, saved[0], lambda name: name in saved)
+
+    def is_restored(name: str) -> bool:
+        if name in group:
+            return True
+        is_written = bool(written_with(reader, name, lambda _: False))
+        return not is_written and not (group and copies_of(reader, name))
+
+    return list(filter(is_restored, saved))
 
 
 def _are_saved_together(one: SavedBackup, other: SavedBackup) -> bool:

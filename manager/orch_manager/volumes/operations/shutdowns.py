@@ -11,10 +11,11 @@ from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.failovers import fail_over
 from orch_manager.volumes.operations.transfer import LeaderParts
-from orch_manager.volumes.standbys.groups import StandbyGroup, group_of, record_standby
+from orch_manager.volumes.standbys.groups import group_of, record_standby
 from orch_manager.volumes.standbys.sending import send_snapshot
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
@@ -46,7 +47,7 @@ async def send_last_snapshots(parts: LeaderParts, node_id: str) -> list[str]:
     permits = asyncio.Semaphore(_GROUPS_AT_ONCE)
     failures: list[str] = []
 
-    async def try_group(group: StandbyGroup) -> None:
+    async def try_group(group: VolumeGroup) -> None:
         try:
             with CancellationGuard():
                 async with permits, asyncio.timeout(defaults.SHUTDOWN_SNAPSHOTS_MS / 1000):
@@ -61,7 +62,7 @@ async def send_last_snapshots(parts: LeaderParts, node_id: str) -> list[str]:
     return failures
 
 
-def _groups_on(reader: StoreReader, node_id: str) -> list[StandbyGroup]:
+def _groups_on(reader: StoreReader, node_id: str) -> list[VolumeGroup]:
     groups = []
     seen: set[str] = set()
     for copy in reader.find(VolumeCopy, node_id=node_id):
@@ -73,7 +74,7 @@ def _groups_on(reader: StoreReader, node_id: str) -> list[StandbyGroup]:
     return [group for group in groups if group.node_id == node_id and group.standby.node_id]
 
 
-async def _send_last_snapshot(parts: LeaderParts, group: StandbyGroup) -> None:
+async def _send_last_snapshot(parts: LeaderParts, group: VolumeGroup) -> None:
     """The snapshot comes first, so that a move that is refused or interrupted still leaves nothing to lose."""
     store = parts.registry.store
     streams = TransferStreams(parts.registry, parts.broker)
@@ -92,7 +93,7 @@ async def _send_last_snapshot(parts: LeaderParts, group: StandbyGroup) -> None:
         await fail_over(parts, group.volumes[0], snapshot_id=standby.snapshot_id)
 
 
-async def _is_unused(parts: LeaderParts, group: StandbyGroup) -> bool:
+async def _is_unused(parts: LeaderParts, group: VolumeGroup) -> bool:
     """Returns whether both the record and the node say that no task has the volumes mounted."""
     if planning.mounting_tasks(parts.registry.store, group.volumes, group.node_id):
         return False

@@ -200,7 +200,7 @@ class Transfer(ABC):
             return
         name = plan.volumes[0]
         using = await self._read(planning.mounting_tasks, [name], plan.source)
-        group = await self._read(planning.with_companions, name, plan.source) if using else ()
+        group = await self._read(planning.volumes_to_move, name, plan.source) if using else ()
         if others := [each for each in group if each not in plan.volumes]:
             why = f"{planning.names(using)} also needs {', '.join(others)} on {self._name(plan.source)}"
             raise FailedPrecondition(plan.what, why, f"first run: orch volume move {name} {self._name(plan.target)}")

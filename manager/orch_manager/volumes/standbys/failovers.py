@@ -16,7 +16,8 @@ from orch_manager.state.volumes.copies import copies_of, copy_on, node_name
 from orch_manager.state.volumes.protection import has_enough_managers, has_standby, policies_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
-from orch_manager.volumes.standbys.groups import StandbyGroup, group_of, group_of_copies
+from orch_manager.volumes.groups import VolumeGroup
+from orch_manager.volumes.standbys.groups import group_of
 from orch_proto import defaults
 from orch_proto.control_pb2 import FailoverTrouble
 from orch_proto.objects_pb2 import Node, Volume, VolumeCopy
@@ -30,7 +31,7 @@ _log = loggers.get("leases")
 _CHECKS_PER_RENEWAL: Final = 5
 
 
-def refusal_reason(reader: StoreReader, group: StandbyGroup, copies: Sequence[VolumeCopy], ended_unix_ms: int) -> str:
+def refusal_reason(reader: StoreReader, group: VolumeGroup, copies: Sequence[VolumeCopy], ended_unix_ms: int) -> str:
     """Returns why a person must decide on a group whose leases ended no later than a time, or an empty string."""
     for copy in copies:
         if why := _copy_refusal(reader, copy):
@@ -159,10 +160,10 @@ class AutomaticFailovers:
                 tasks.create_task(self._attempt(copy, group), name="failover")
         return decided[copy.volume] or self._failures.get(copy.id, "")
 
-    def _decide(self, group: StandbyGroup) -> tuple[bool, str]:
+    def _decide(self, group: VolumeGroup) -> tuple[bool, str]:
         """Returns whether a group may fail over now, and if not, why. A running lease needs no reason."""
         copies = [copy_on(self._store, name, group.node_id) or VolumeCopy() for name in group.volumes]
-        if group_of_copies(self._store, copies) != group:
+        if VolumeGroup.from_copies(self._store, copies) != group:
             return False, ""  # it has changed since the search, so the next round decides
         leased = [copy for copy in copies if copy.is_leased]
         if self._leases.wait_s(leased):
@@ -172,7 +173,7 @@ class AutomaticFailovers:
         why = refusal_reason(self._store, group, copies, self._clock.unix_ms() - round(1000 * (now_s - ended_s)))
         return not why, why
 
-    async def _attempt(self, copy: VolumeCopy, group: StandbyGroup) -> None:
+    async def _attempt(self, copy: VolumeCopy, group: VolumeGroup) -> None:
         try:
             # A renewal may have come since this task was created. From this check to `end`, nothing is awaited.
             is_due, _ = self._decide(group)

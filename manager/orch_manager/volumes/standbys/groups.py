@@ -2,46 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import partial
-
 from orch_manager.state.volumes.copies import copy_on, lost_copies, node_name, usable_copies
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.backups.groups import are_current, mounted_together
+from orch_manager.volumes.groups import VolumeGroup, volume_group
 from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby
 from orch_rpc.errors import FailedPrecondition
 
 
-@dataclass(frozen=True, slots=True)
-class StandbyGroup:
-    """Copies on one node that get one snapshot."""
-
-    #: The node has been removed if the copies are lost.
-    node_id: str
-    #: The generation of each volume's copy, in the order of the names.
-    generations: dict[str, int]
-    #: The shortest period of the volumes. 0 if none has `standby`.
-    period_ms: int
-    #: It has no snapshot unless all volumes have the same one, which they lack just after a deploy has joined them.
-    standby: VolumeStandby
-
-    @property
-    def volumes(self) -> tuple[str, ...]:
-        """The names, sorted."""
-        return tuple(self.generations)
-
-    def is_current(self, reader: StoreReader) -> bool:
-        """Returns whether the copies still have the volumes' data, and no transfer is replacing them."""
-        return are_current(reader, self.node_id, self.generations)
-
-
-def group_of(reader: StoreReader, volume: str) -> StandbyGroup:
-    """Returns the group of a volume's current copy, or else of its lost one.
+def group_of(reader: StoreReader, volume: str) -> VolumeGroup:
+    """Returns the members of a volume's group that have a `standby` policy, as their current or else lost copies.
 
     Raises:
         FailedPrecondition: the volume has no `standby`, no data, or several current copies.
@@ -57,20 +30,14 @@ def group_of(reader: StoreReader, volume: str) -> StandbyGroup:
         nodes = ", ".join(sorted(node_name(reader, copy.node_id) for copy in copies))
         advice = f"keep one, and remove the others: orch volume rm --node NODE {volume}"
         raise FailedPrecondition(what, f"it has separate copies on {nodes}", advice)
-    return group_of_copies(reader, mounted_together(reader, copies[0], partial(_member_copies, reader)))
+
+    def wants_standby(copy: VolumeCopy) -> bool:
+        return bool(policies_of(reader, copy.volume).standby_ms) and _copies_with_data(reader, copy.volume) == [copy]
+
+    return volume_group(reader, copies[0], wants_standby)
 
 
-def group_of_copies(reader: StoreReader, copies: Sequence[VolumeCopy]) -> StandbyGroup:
-    """Returns some copies of one node as a group, whatever their policies are."""
-    periods = (policies_of(reader, copy.volume).standby_ms for copy in copies)
-    standby = VolumeStandby()
-    if len({(copy.standby.node_id, copy.standby.snapshot_id) for copy in copies}) == 1:
-        standby.CopyFrom(copies[0].standby)
-    generations = dict(sorted((copy.volume, copy.generation) for copy in copies))
-    return StandbyGroup(copies[0].node_id, generations, min(filter(None, periods), default=0), standby)
-
-
-def record_standby(transaction: Transaction, group: StandbyGroup, standby: VolumeStandby) -> None:
+def record_standby(transaction: Transaction, group: VolumeGroup, standby: VolumeStandby) -> None:
     """Records a snapshot that has arrived.
 
     Raises:
@@ -85,7 +52,7 @@ def record_standby(transaction: Transaction, group: StandbyGroup, standby: Volum
         transaction.update(copy)
 
 
-def record_failure(transaction: Transaction, group: StandbyGroup, failure: LastingFailure) -> None:
+def record_failure(transaction: Transaction, group: VolumeGroup, failure: LastingFailure) -> None:
     """Records why an attempt has failed, unless the copies are locked or replaced.
 
     The last snapshot stays on record.
@@ -102,7 +69,3 @@ def record_failure(transaction: Transaction, group: StandbyGroup, failure: Lasti
 
 def _copies_with_data(reader: StoreReader, volume: str) -> list[VolumeCopy]:
     return usable_copies(reader, volume) or lost_copies(reader, volume)
-
-
-def _member_copies(reader: StoreReader, volume: str) -> list[VolumeCopy]:
-    return _copies_with_data(reader, volume) if policies_of(reader, volume).standby_ms else []

@@ -17,7 +17,7 @@ from orch_manager.state.logins import credentials_for
 from orch_manager.state.pods import member_examples
 from orch_manager.state.volumes.copies import node_name
 from orch_manager.store.tables import StoreReader
-from orch_manager.volumes.standbys.groups import StandbyGroup
+from orch_manager.volumes.groups import VolumeGroup
 from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.backups_pb2 import LastingFailure
@@ -40,7 +40,7 @@ class UsedImage:
     owner_id: str
 
 
-def images_of(reader: StoreReader, group: StandbyGroup) -> frozenset[UsedImage]:
+def images_of(reader: StoreReader, group: VolumeGroup) -> frozenset[UsedImage]:
     """Returns the images of the tasks that mount a group, of their pods, and of their rollbacks."""
     tasks = dependent_tasks(reader, group.volumes, group.node_id)
     tasks += [example for task in tasks for example in member_examples(reader, task)]

@@ -23,9 +23,10 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
+from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.standbys import schedule
 from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
-from orch_manager.volumes.standbys.groups import StandbyGroup, group_of, record_failure, record_standby
+from orch_manager.volumes.standbys.groups import group_of, record_failure, record_standby
 from orch_manager.volumes.standbys.images import StandbyImages, UsedImage, images_of
 from orch_manager.volumes.standbys.locks import SnapshotLocks
 from orch_manager.volumes.standbys.schedule import Attempts
@@ -72,7 +73,7 @@ class StandbyParts:
 class _Plan:
     """What a group needs."""
 
-    group: StandbyGroup
+    group: VolumeGroup
     #: The nodes that could have its standby, or why there is none.
     suitable: list[str] | OrchError
     #: The node that has its standby, or that of one of its volumes.
@@ -256,7 +257,7 @@ class _Runner:
         is_on_btrfs = all(copy.is_subvolume for copy in copies)
         return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, placement_failure)
 
-    def _suitable_nodes(self, group: StandbyGroup) -> tuple[list[str], LastingFailure | None]:
+    def _suitable_nodes(self, group: VolumeGroup) -> tuple[list[str], LastingFailure | None]:
         """Falls back to nodes without room for the tasks. Room can be made after an outage, but a standby cannot."""
         find = partial(self._parts.suitable_nodes, self._store, _what(group), group.volumes, group.node_id)
         try:
@@ -307,7 +308,7 @@ class _Runner:
                 elif failure := await self._send(plan, target, attempts):
                     await self._record_failure(plan.group, failure, attempts)
         except Exception as error:  # nothing is on record, so the snapshot is still due
-            attempts.add_failure(self._clock.monotonic_s(), plan.group.period_ms)
+            attempts.add_failure(self._clock.monotonic_s(), plan.group.standby_period_ms)
             if isinstance(error, OrchError):
                 _log.warning("standby.interrupted", volumes=list(plan.group.volumes), reason=error)
             else:
@@ -338,13 +339,13 @@ class _Runner:
         following = Attempts(duration_ms=0 if is_first else duration_ms)
         if failure is not None:
             following.target, following.failures = target, attempts.failures
-            following.add_failure(self._clock.monotonic_s(), group.period_ms)
+            following.add_failure(self._clock.monotonic_s(), group.standby_period_ms)
         self._attempts.update(dict.fromkeys(group.volumes, following))
         _log.debug("standby.sent", volumes=list(group.volumes), node=target, ms=duration_ms)
         await remove_stale_copies(self._store, self._parts.calls, group.volumes)
         return None
 
-    async def _record_failure(self, group: StandbyGroup, error: OrchError, attempts: Attempts) -> None:
+    async def _record_failure(self, group: VolumeGroup, error: OrchError, attempts: Attempts) -> None:
         _log.warning("standby.failed", volumes=list(group.volumes), reason=error)
         limit = defaults.EVENT_OUTPUT_BYTES
         # The advice for a lost connection is to repeat a command.
@@ -353,7 +354,7 @@ class _Runner:
         )
         failure = LastingFailure(why=(error.why or error.what)[:limit], advice=advice[:limit])
         await self._write(_what(group), partial(record_failure, group=group, failure=failure))
-        attempts.add_failure(self._clock.monotonic_s(), group.period_ms)
+        attempts.add_failure(self._clock.monotonic_s(), group.standby_period_ms)
 
     async def _write(self, what: str, write: Callable[[Transaction], None]) -> None:
         with translate_errors(what):
@@ -396,7 +397,7 @@ def _suitability(node: Node) -> tuple[object, ...]:
     return node.spec, unschedulable_reason(node), node.description.btrfs_problem, node.description.engine
 
 
-def _what(group: StandbyGroup) -> str:
+def _what(group: VolumeGroup) -> str:
     return f"cannot update the standby of {', '.join(group.volumes)}"
 
 

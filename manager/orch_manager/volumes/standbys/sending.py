@@ -12,7 +12,8 @@ from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.transfer_streams import NodeEnd, TransferStreams
 from orch_manager.state.volumes.copies import node_name
-from orch_manager.volumes.standbys.groups import StandbyGroup, group_of, record_standby
+from orch_manager.volumes.groups import VolumeGroup
+from orch_manager.volumes.standbys.groups import group_of, record_standby
 from orch_manager.volumes.standbys.snapshots import Origin, new_snapshot_id, origin_of, outdated
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer, RelayCall, SnapshotCall, VolumeReadCall, VolumeReport, VolumeSnapshot
@@ -26,7 +27,7 @@ _log = loggers.get("standbys")
 
 async def send_snapshot(
     streams: TransferStreams,
-    group: StandbyGroup,
+    group: VolumeGroup,
     target: str,
     *,
     what: str = "",
@@ -59,8 +60,8 @@ async def send_snapshot(
     now_ms = registry.clock.unix_ms()
     snapshot_id = new_snapshot_id(Origin(now_ms, source), registry.ids.new())
     snapshots = [
-        VolumeSnapshot(volume=volume, id=snapshot_id, parent_id=parents[volume], generation=generation)
-        for volume, generation in group.generations.items()
+        VolumeSnapshot(volume=copy.volume, id=snapshot_id, parent_id=parents[copy.volume], generation=copy.generation)
+        for copy in group.copies
     ]
     async with AsyncExitStack() as stack:
         # The target comes first, so that no task is frozen for a snapshot that has nowhere to go.
@@ -90,8 +91,8 @@ async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, vo
                 group = await store.read_in_thread("", partial(group_of, store, volume))
                 if group.standby.node_id in ("", target):
                     return
-                left_ms = group.standby.taken_at_unix_ms + group.period_ms - registry.clock.unix_ms()
-                await asyncio.sleep(min(left_ms, group.period_ms) / 1000)
+                left_ms = group.standby.taken_at_unix_ms + group.standby_period_ms - registry.clock.unix_ms()
+                await asyncio.sleep(min(left_ms, group.standby_period_ms) / 1000)
                 streams = TransferStreams(registry, broker)
                 sent = await streams.run_unattended(send_snapshot(streams, group, group.standby.node_id, deletes=False))
                 with translate_errors(what):
