@@ -394,6 +394,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "kill": Subcommand(
                 "playground:KILL", "Simulate a power failure on a node, or send a signal to one of its processes"
             ),
+            "disk": Subcommand("playground:DISK", "Break or heal a node's disk while the node stays up"),
             "start": Subcommand("playground:START", "Restart nodes or daemons that were killed"),
             "exec": Subcommand("playground:EXEC", "Run a command on a node"),
             "partition": Subcommand(

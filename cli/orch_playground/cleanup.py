@@ -37,6 +37,16 @@ def mounts_under(table: str, roots: tuple[Path, ...]) -> list[str]:
     ]
 
 
+def device_mounted_at(point: Path) -> Path | None:
+    """Returns the sysfs directory of the block device that is mounted at ``point``, or None if nothing is."""
+    wanted = os.path.realpath(point.parent) + "/" + point.name
+    for line in reversed(_MOUNTS.read_text(encoding="utf-8").splitlines()):
+        left, _, right = line.partition(" - ")
+        if unescape(left.split(" ")[4]) == wanted:
+            return Path("/sys/block", Path(right.split(" ")[1]).name)
+    return None
+
+
 def cgroup_directories(cgroup: str) -> list[Path]:
     """Returns a cgroup's directory in every hierarchy that contains it.
 

@@ -1,7 +1,7 @@
 """A playground node's disk: a sparse ext4 image that is mounted on the node's state directory.
 
-Having its own file system lets a node lose its unsynced data in a simulated power cut. `mount -o loop` sets the
-autoclear flag, so the kernel frees the loop device together with the last mount.
+Having its own file system lets a node lose its unsynced data in a simulated power cut, and lets its disk fail.
+`mount -o loop` sets the autoclear flag, so the kernel frees the loop device together with the last mount.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ import shutil
 import struct
 import sys
 from collections.abc import Iterable, Iterator
+from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from orch import OrchError
-from orch_playground import tools
+from orch import FailedPrecondition, OrchError
+from orch_playground import cleanup, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import wait_until
 from orch_support import loop_devices
@@ -38,7 +39,19 @@ _MKFS_OPTIONS: Final = (
     *("-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,num_backup_sb=0,packed_meta_blocks=1"),
 )
 # Without noauto_da_alloc, ext4 hides a missing sync before a rename. Other file systems do not.
-_MOUNT_OPTIONS: Final = "loop,noinit_itable,noauto_da_alloc"
+_MOUNT_OPTIONS: Final = "loop,noinit_itable,noauto_da_alloc,errors=remount-ro"
+
+
+class State(StrEnum):
+    """The condition of a node's disk."""
+
+    OK = "ok"
+    #: Reads and writes fail with an I/O error.
+    DEAD = "dead"
+    #: Writes fail, as they do after the kernel has found an error in the file system.
+    READ_ONLY = "read-only"
+    #: Writes block until the disk is healed.
+    HANG = "hang"
 
 
 def create(node: NodeLayout) -> None:
@@ -78,16 +91,71 @@ def drop_unsynced_data(node: NodeLayout) -> None:
     It shuts the node's ext4 file system down without flushing its data or journal. It does nothing if the node has no
     disk image, and never touches any other file system.
     """
-    try:
-        descriptor = os.open(node.state_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    except OSError:
+    if _own_device(node) is None:
         return
+    descriptor = os.open(node.state_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        device = os.fstat(descriptor).st_dev
-        if _is_disk_of(node, Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}")):
-            fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _EXT4_GOING_FLAGS_NOLOGFLUSH))
+        fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _EXT4_GOING_FLAGS_NOLOGFLUSH))
     finally:
         os.close(descriptor)
+
+
+def state_of(node: NodeLayout) -> State:
+    """Returns the condition of a node's disk. A power cut resets it, because it clears the node's run directory."""
+    try:
+        return State(node.disk_state_file.read_text(encoding="ascii"))
+    except FileNotFoundError:
+        return State.OK
+
+
+def fail(node: NodeLayout, state: State) -> None:
+    """Breaks a running node's disk, and with it the btrfs pool that is stored on the disk.
+
+    Raises:
+        FailedPrecondition: The node is off, has no disk of its own, or its disk has already failed.
+    """
+    what = f"cannot break the disk of {node.hostname}"
+    device = _own_device(node)
+    if device is None:
+        raise FailedPrecondition(what, "the node uses a plain directory", "create the playground without --no-disks")
+    if not node.run_dir.exists():
+        raise FailedPrecondition(what, "the node is off", "start it first")
+    if state_of(node) != State.OK:
+        raise FailedPrecondition(what, "it has already failed", "set it to ok first")
+    node.disk_state_file.write_text(state, encoding="ascii")
+    if state == State.DEAD:
+        drop_unsynced_data(node)
+    elif state == State.READ_ONLY:
+        Path("/sys/fs/ext4", device.name, "trigger_fs_error").write_text("orch playground", encoding="ascii")
+    else:
+        # Freeze the pool first, because freezing it writes to the disk.
+        for point in reversed(_own_mounts(node)):
+            tools.run("fsfreeze", "--freeze", str(point))
+
+
+def thaw(node: NodeLayout) -> None:
+    """Ends a hang of the node's disk, if there is one. A process that waits for the disk cannot even be killed."""
+    if state_of(node) == State.HANG:
+        for point in _own_mounts(node):
+            tools.attempt("fsfreeze", "--unfreeze", str(point))
+        node.disk_state_file.unlink()
+
+
+def _own_mounts(node: NodeLayout) -> list[Path]:
+    """Returns the mount points of the node's disk and then of its pool, if they are on the node's own images."""
+    if _own_device(node) is None:
+        return []
+    pool = node.state_dir / _POOL
+    device = cleanup.device_mounted_at(pool)
+    if device and _is_backed_by(node.state_dir / _LOOPBACK_IMAGE, device):
+        return [node.state_dir, pool]
+    return [node.state_dir]
+
+
+def _own_device(node: NodeLayout) -> Path | None:
+    """Returns the sysfs directory of the device at the node's state directory, if that device is the node's disk."""
+    device = cleanup.device_mounted_at(node.state_dir)
+    return device if device and _is_disk_of(node, device) else None
 
 
 def sync(node: NodeLayout) -> None:

@@ -81,6 +81,11 @@ class NodeLayout:
         return self.state_dir.with_suffix(".disk")
 
     @property
+    def disk_state_file(self) -> Path:
+        """The file that names the fault of the node's disk. It exists only while the disk has a fault."""
+        return self.run_dir / "playground-disk"
+
+    @property
     def log_file(self) -> Path:
         """The path of the log file of the node's daemon."""
         return self.state_dir / f"{self.daemon_name}.log"

@@ -149,6 +149,8 @@ def down(name: str) -> bool:
         or any(handle.exists() for handle in handles)
     )
     host_process.stop_all(layout)
+    for node in layout.hosts:
+        disk.thaw(node)
     power.kill_processes(layout.hosts)
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
     with disk.removing_pool_devices(layout.hosts):

@@ -119,6 +119,11 @@ def create_node(layout: Layout, node: NodeLayout) -> None:
     tools.run("ip", "-netns", layout.switch, "link", "set", node.port, "master", BRIDGE, "up")
 
 
+def unplug(node: NodeLayout) -> None:
+    """Takes a node's link down, so that its peers receive no FIN or RST when its sockets close."""
+    tools.attempt("ip", "-netns", node.namespace, "link", "set", "eth0", "down")
+
+
 def remove_node(node: NodeLayout) -> None:
     """Removes a playground node's network namespace and its links. The node's processes must have exited."""
     if node.namespace_path.exists():

@@ -134,6 +134,7 @@ def _shut_down(node: NodeLayout) -> None:
 
     It lets orchd stop the tasks and exit, and then sends SIGTERM to the remaining processes.
     """
+    disk.thaw(node)
     # Resume the node first, because a paused node could not react to the signals below.
     _signal_repeatedly(node, WHOLE_NODE, signal.SIGCONT, ProcessId.is_stopped)
     for identity in processes_of_part(node, DAEMON):
@@ -163,7 +164,7 @@ def _signal_repeatedly(
 
 
 def power_off(node: NodeLayout) -> None:
-    """Simulates a power failure: the node loses its processes, kernel state and unsynced data.
+    """Simulates a power failure: the node falls silent, and loses its processes, kernel state and unsynced data.
 
     Raises:
         FailedPrecondition: A process cannot be killed.
@@ -175,9 +176,11 @@ def power_off(node: NodeLayout) -> None:
 
 
 def _cut_power(node: NodeLayout) -> None:
+    network.unplug(node)
     # Stop first, so that no process reacts to the dead disk. Kill last, because unmounting an overlay syncs the disk.
     for identity in processes_of([node]):
         identity.send(signal.SIGSTOP)
+    disk.thaw(node)
     disk.drop_unsynced_data(node)
     kill_processes([node])
     stuck = [str(path) for path in cleanup.remove_cgroups(node.cgroup_parent)]
@@ -221,6 +224,8 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId | None:
         last = record.daemon_of(node)
         if last is not None and last.is_alive():
             return None
+        if disk.state_of(node) == disk.State.HANG:
+            raise FailedPrecondition(f"cannot start {node.hostname}", "its disk hangs", "set its disk to ok first")
         if not playground.layout.switch_path.exists():  # the host has rebooted
             network.create_switch(playground.layout)
         if not node.namespace_path.exists():

@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_model.enums import enum_word
 from orch_model.nodes import node_status
-from orch_playground import cluster, daemon, delays, etcd, faults, partition, record
+from orch_playground import cluster, daemon, delays, disk, etcd, faults, partition, record
 from orch_playground.layout import Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2, objects_pb2
@@ -70,7 +70,9 @@ def _daemon(node: NodeLayout) -> str:
     identity = record.daemon_of(node)
     if identity is None or not identity.is_alive():
         return "not running"
-    return f"stopped (pid {identity.pid})" if identity.is_stopped() else f"pid {identity.pid}"
+    process = f"stopped (pid {identity.pid})" if identity.is_stopped() else f"pid {identity.pid}"
+    disk_state = disk.state_of(node)
+    return process if disk_state == disk.State.OK else f"{process} (disk: {disk_state})"
 
 
 def _manager(info: daemon_pb2.NodeInfoResponse, members: dict[str, objects_pb2.Node] | None) -> str:

@@ -18,6 +18,7 @@ _TIMEOUT_S: Final = 20
 _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 _PACKAGES: Final = {
     "etcd": "etcd-server",
+    "fsfreeze": "util-linux",
     "ip": "iproute2",
     "mkfs.ext4": "e2fsprogs",
     "nft": "nftables",

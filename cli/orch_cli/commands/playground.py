@@ -18,6 +18,7 @@ from orch_cli.output.listing import table_lines
 from orch_playground import (
     cluster,
     delays,
+    disk,
     etcd,
     faults,
     host_process,
@@ -113,6 +114,16 @@ def _configure_kill(parser: argparse.ArgumentParser) -> None:
         choices=power.PARTS,
         default=power.WHOLE_NODE,
         help="all (default): the whole node with its containers, as if the host lost power; or one of its processes",
+    )
+
+
+def _configure_disk(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("node", metavar="NODE", help=_NODE_HELP)
+    parser.add_argument(
+        "state",
+        metavar="STATE",
+        choices=[state.value for state in disk.State],
+        help="dead, read-only, hang (writes block), or ok, which restarts a node whose disk is dead or read-only",
     )
 
 
@@ -298,6 +309,24 @@ def _kill(options: argparse.Namespace) -> int:
     return 0
 
 
+def _disk(options: argparse.Namespace) -> int:
+    playground = record.load(options.name)
+    node = playground.layout.node(options.node)
+    state = disk.State(options.state)
+    with record.lock(playground.layout):
+        if state != disk.State.OK:
+            disk.fail(node, state)
+            print(f"The disk of {node.hostname} has failed ({state}).")
+            return 0
+        disk.thaw(node)
+        if disk.state_of(node) == disk.State.OK:
+            print(f"The disk of {node.hostname} works.")
+            return 0
+        # As on a real host, a file system that has failed works again only after a reboot.
+        power.power_off(node)
+    return _start(argparse.Namespace(name=options.name, nodes=[options.node]))
+
+
 def _start(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     nodes = [playground.layout.node(name) for name in options.nodes]
@@ -365,6 +394,7 @@ DOWN: Final = _handler(_down)
 STATUS: Final = _handler(_status)
 ENV: Final = _handler(_env)
 KILL: Final = _handler(_kill, _configure_kill)
+DISK: Final = _handler(_disk, _configure_disk)
 START: Final = _handler(_start, _configure_start)
 EXEC: Final = _handler(_exec, _configure_exec, options_first=True)
 PARTITION: Final = _handler(_partition, _configure_partition)

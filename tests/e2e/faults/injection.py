@@ -14,7 +14,7 @@ from pathlib import Path
 
 from e2e.faults.driver import MANAGERS, NODES, CommandError, Driver
 
-KINDS = ("kill", "pause", "partition", "power", "blackout", "clock", "disk", "drain")
+KINDS = ("kill", "pause", "partition", "power", "blackout", "clock", "disk", "broken_disk", "drain")
 ETCD_KINDS = ("etcd_kill", "etcd_partition")
 
 
@@ -129,6 +129,14 @@ class Faults(ExitStack):
                         raise
                     chunk //= 2
         self._event("disk", node=node, free_blocks=os.statvfs(directory).f_bavail)
+
+    def broken_disk(self, node: str) -> None:
+        """Makes a node's disk fail or hang while the node stays up."""
+        state = self._rng.choice(("dead", "read-only", "hang"))
+        self._unreachable.add(node)
+        self.callback(self._playground, "disk", node, "ok")
+        self._playground("disk", node, state)
+        self._event("broken_disk", node=node, state=state)
 
     def drain(self, _node: str) -> None:
         """Drains the worker, which has no volume."""

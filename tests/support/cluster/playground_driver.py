@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from orch_playground import etcd, faults, record
+from orch_playground import disk, etcd, faults, record
 from orch_playground.cleanup import cgroup_directories
 from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
@@ -392,6 +392,10 @@ class Playground:
         """Simulates a power loss on a node."""
         self.playground("kill", self.node_layout(node).hostname)
 
+    def set_disk(self, node: int | str, state: str) -> None:
+        """Sets a node's disk to "dead", "read-only", "hang" or "ok". See `orch playground disk --help`."""
+        self.playground("disk", self.node_layout(node).hostname, state)
+
     def freeze(self, node: int | str, part: str = "all") -> None:
         """Sends SIGSTOP to a node's processes."""
         self.playground("kill", self.node_layout(node).hostname, "--signal", "STOP", "--part", part)
@@ -429,11 +433,14 @@ class Playground:
         return wait_for(find, "a leader")
 
     def clear_faults(self) -> None:
-        """Ends partitions and delays, resumes frozen processes, and starts stopped nodes."""
+        """Ends partitions and delays, heals disks, resumes frozen processes, and starts stopped nodes."""
         # Most tests leave little to repair, and looking costs much less than running a command.
         if faults.load(self.layout) != faults.Faults():
             self.heal()
         hosts = self.layout.hosts
+        for host in hosts:
+            if disk.state_of(host) != disk.State.OK:
+                self.set_disk(host.hostname, "ok")
         if any(process.is_stopped() for process in processes_of(hosts)):
             for host in hosts:
                 self.playground("kill", host.hostname, "--signal", "CONT", ok=False)

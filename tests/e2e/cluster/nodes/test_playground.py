@@ -20,7 +20,15 @@ from orch_playground.delay_line import tap_name
 from orch_playground.processes import in_network_namespace
 from orch_proto import types_pb2
 from support import leaks
-from support.cluster.playground_driver import ORCH, Playground, on_node, task_processes, unique_subnet, wait_for
+from support.cluster.playground_driver import (
+    ORCH,
+    Playground,
+    command_line,
+    on_node,
+    task_processes,
+    unique_subnet,
+    wait_for,
+)
 from support.cluster.shared_playgrounds import running_playground
 
 pytestmark = pytest.mark.slow
@@ -242,6 +250,60 @@ def test_only_the_disk_survives_a_power_loss(healthy_hosts: Playground) -> None:
     assert (layout.state_dir / "on-disk").read_text() == "kept"
     with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two:
         assert_arrives(first, two)
+
+
+def test_a_power_loss_closes_no_connection(healthy_hosts: Playground) -> None:
+    """The peer of a node that loses power receives neither FIN nor RST."""
+    near, far = connection(healthy_hosts, 1, 2)
+    with near:
+        with far:
+            command = [ORCH, "playground", "exec", "--name", healthy_hosts.name, "node-2", "--", "sleep", "1000"]
+            holder = subprocess.Popen(command, stdin=far)
+        wait_for(lambda: command_line(holder.pid) == ["sleep", "1000"], "the command on the node")
+        healthy_hosts.power_off(2)
+        holder.wait(10)
+        near.settimeout(0)
+        with pytest.raises(BlockingIOError):
+            near.recv(1)
+
+
+@pytest.mark.parametrize(("state", "error"), [("dead", "Input/output error"), ("read-only", "Read-only file system")])
+def test_a_failed_disk_refuses_writes_until_it_is_healed(healthy_hosts: Playground, state: str, error: str) -> None:
+    """The node's daemon keeps running, and `status` shows the fault."""
+    path = healthy_hosts.node_layout(2).state_dir / state
+    daemon = healthy_hosts.process("orchd", 2)
+    healthy_hosts.set_disk(2, state)
+    with pytest.raises(OSError, match=error):
+        path.touch()
+    assert daemon.is_alive()
+    assert f"(disk: {state})" in healthy_hosts.playground("status").stdout
+    healthy_hosts.set_disk(2, "ok")
+    path.touch()
+
+
+def test_a_hanging_disk_blocks_writes_until_it_is_healed_or_removed(tmp_path: Path) -> None:
+    """A power loss and `down` also release the processes that wait for the disk or for its pool."""
+    playground = Playground(f"hang-{os.getpid()}", unique_subnet(6), tmp_path)
+
+    def blocked_writers() -> list[subprocess.Popen[bytes]]:
+        playground.set_disk(1, "hang")
+        directories = (playground.node.state_dir, playground.node.state_dir / "volumes/data/_data")
+        writers = [subprocess.Popen(["touch", directory / "file"]) for directory in directories]
+        states = [Path(f"/proc/{writer.pid}/status") for writer in writers]
+        wait_for(lambda: all("disk sleep" in state.read_text() for state in states), "the writers to block")
+        return writers
+
+    with running_playground(playground):
+        playground.orch("volume", "create", "--label", "orch.snapshots=btrfs", "data")
+        writers = blocked_writers()
+        playground.set_disk(1, "ok")
+        assert [writer.wait(20) for writer in writers] == [0, 0]
+        writers = blocked_writers()
+        playground.power_off(1)
+        playground.recover()
+        writers += blocked_writers()
+    for writer in writers:
+        writer.wait(20)
 
 
 @pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])
