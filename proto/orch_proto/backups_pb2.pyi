@@ -59,7 +59,9 @@ Global___BackupPolicy: _TypeAlias = BackupPolicy  # noqa: Y015
 
 @_typing.final
 class Retention(_message.Message):
-    """How many backups to keep, as in `restic forget`. The newest backup is always kept."""
+    """How many backups to keep, as in `restic forget`. The newest backup is always kept, and so are those that
+    ClusterSpec.backup_min_age_ms protects.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -457,6 +459,7 @@ class BackupCall(_message.Message):
     PRUNE_FIELD_NUMBER: _builtins.int
     MARKER_FIELD_NUMBER: _builtins.int
     KEPT_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    MIN_AGE_MS_FIELD_NUMBER: _builtins.int
     step: Global___BackupCall.Step.ValueType
     max_pause_ms: _builtins.int
     prune: _builtins.bool
@@ -464,6 +467,8 @@ class BackupCall(_message.Message):
     marker: _builtins.str
     kept_until_unix_ms: _builtins.int
     """With `keep`: backups made up to this time are never deleted."""
+    min_age_ms: _builtins.int
+    """With `keep`: see ClusterSpec.backup_min_age_ms."""
     @_builtins.property
     def target(self) -> Global___BackupTarget: ...
     @_builtins.property
@@ -494,10 +499,11 @@ class BackupCall(_message.Message):
         prune: _builtins.bool = ...,
         marker: _builtins.str = ...,
         kept_until_unix_ms: _builtins.int = ...,
+        min_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "keep", b"keep", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_ids", b"backup_ids", "description", b"description", "keep", b"keep", "kept_until_unix_ms", b"kept_until_unix_ms", "marker", b"marker", "max_pause_ms", b"max_pause_ms", "prune", b"prune", "repositories", b"repositories", "step", b"step", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_ids", b"backup_ids", "description", b"description", "keep", b"keep", "kept_until_unix_ms", b"kept_until_unix_ms", "marker", b"marker", "max_pause_ms", b"max_pause_ms", "min_age_ms", b"min_age_ms", "prune", b"prune", "repositories", b"repositories", "step", b"step", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -385,7 +385,10 @@ class ClusterSpec(_message.Message):
     NETWORK_FIELD_NUMBER: _builtins.int
     AUTOLOCK_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
+    BACKUP_MIN_AGE_MS_FIELD_NUMBER: _builtins.int
     autolock: _builtins.bool
+    backup_min_age_ms: _builtins.int
+    """No retention forgets a backup that is younger than this, or the newest one that is older. 0 means the default."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -408,10 +411,11 @@ class ClusterSpec(_message.Message):
         network: Global___NetworkDefaults | None = ...,
         autolock: _builtins.bool = ...,
         ingress: Global___IngressConfig | None = ...,
+        backup_min_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autolock", b"autolock", "backup_min_age_ms", b"backup_min_age_ms", "ca", b"ca", "dispatcher", b"dispatcher", "ingress", b"ingress", "network", b"network", "orchestration", b"orchestration"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

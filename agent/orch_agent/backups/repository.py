@@ -149,32 +149,39 @@ class ResticRepository:
         """Removes backups. Their space stays in use until `prune`."""
         await self._run(Command(["forget", *map(_checked, backup_ids)], writes=True))
 
-    async def keep_only(self, keep: Retention, *, now_ms: int = 0, team: str = "", kept_until_ms: int = 0) -> None:
-        """Forgets a team's backups that `keep` does not keep, but never the newest.
+    async def keep_only(
+        self, keep: Retention, *, now_ms: int, min_age_ms: int, team: str = "", kept_until_ms: int = 0
+    ) -> None:
+        """Forgets those of a team's backups that the retention policy `keep` does not keep.
 
-        Those that a wrong clock has dated after `now_ms` stay, and take the place of no other.
-        Those up to `kept_until_ms` stay too.
+        Whoever may deploy can change `keep` and start any number of backups. So, whatever `keep` says, all backups that
+        are younger than `min_age_ms` stay, and so does the newest of the older ones.
+
+        Args:
+            keep: the retention policy. Backups that a wrong clock has dated in the future do not count towards it.
+            now_ms: the leader's Unix time.
+            min_age_ms: the cluster's minimum age for backups.
+            team: the owner of the volume. Backups of its earlier owners stay.
+            kept_until_ms: backups up to this Unix time stay, because they are of a removed volume with the same name.
         """
         backups = await self.backups()
         own = [each for each in backups if each.team == team]
-        ahead = sum(0 < now_ms < each.time_unix_ms for each in own)
+        old = [each for each in own if each.time_unix_ms <= now_ms - min_age_ms]
+        unprotected = [each.id for each in old[:-1] if each.time_unix_ms > kept_until_ms]
+        ahead = sum(now_ms < each.time_unix_ms for each in own)
         counts = {field.name: getattr(keep, field.name) for field in Retention.DESCRIPTOR.fields}
         counts["last"] = max(keep.last, 1)
-        if len(own) <= counts["last"] + ahead:
+        if not unprotected or len(own) <= counts["last"] + ahead:
             return
+        # restic cannot exempt a period, so it only says what it would forget.
         arguments = ["forget", f"--tag={tags.OWN_TAG},team={team}" if team else f"--tag={tags.OWN_TAG}"]
         arguments += [f"--keep-tag=team={other}" for other in sorted({each.team for each in backups} - {"", team})]
         arguments += [f"--keep-{name}={count + ahead if count else 0}" for name, count in counts.items()]
-        if not kept_until_ms:
-            await self._run(Command(arguments, writes=True))
-            return
-        # restic cannot exempt a period, so it only says what it would forget.
         output, _ = await self._output(*arguments, "--dry-run", "--json")
         expired = {
             each.id[: tags.ID_LENGTH] for group in _parse(output, list[_ForgetGroup]) for each in group.remove or ()
         }
-        backup_ids = [each.id for each in own if each.id in expired and each.time_unix_ms > kept_until_ms]
-        if backup_ids:
+        if backup_ids := [each for each in unprotected if each in expired]:
             await self.forget(backup_ids)
 
     async def prune(self) -> None:

@@ -155,6 +155,7 @@ async def _forget(call: BackupCall, repository: ResticRepository) -> list[SavedB
         await repository.keep_only(
             call.keep,
             now_ms=call.description.time_unix_ms,
+            min_age_ms=call.min_age_ms,
             team=call.description.team,
             kept_until_ms=call.kept_until_unix_ms,
         )

@@ -62,7 +62,7 @@ class ReceiverApi:
             kind = "heartbeat" if request.heartbeat else "webhook"
         else:
             kind = scheme
-            if reason := await self._notifier.run_sender("check", url, Notification()):
+            if reason := (await self._notifier.run_sender("check", url, Notification())).error:
                 raise InvalidArgument(_ADD, f"the URL cannot be used: {reason}", _URL_ADVICE)
         new = Receiver(
             id=self._ids.new(),

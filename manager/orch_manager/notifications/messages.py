@@ -70,6 +70,13 @@ def sample_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
     return _message(cluster, "test message", lines, "info", now_ms)
 
 
+def title_alone(message: Notification) -> Notification:
+    """Returns a notification without its details, for a provider that has refused the whole message."""
+    short = copy_of(message)
+    short.body = "For details, run: orch status"  # most providers require a body
+    return short
+
+
 def marked_as_restored(message: Notification) -> Notification:
     """Returns a copy of a notification, marked as coming from a cluster that was restored from a backup.
 

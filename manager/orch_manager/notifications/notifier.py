@@ -13,9 +13,9 @@ from orch_manager.clock import Clock
 from orch_manager.events.reader import EventReader
 from orch_manager.notifications.audiences import decide_for_all
 from orch_manager.notifications.decisions import Timers
-from orch_manager.notifications.delivery import run_sender
+from orch_manager.notifications.delivery import SendResult, run_sender
 from orch_manager.notifications.finder import ProblemFinder
-from orch_manager.notifications.messages import marked_as_restored, sample_message
+from orch_manager.notifications.messages import marked_as_restored, sample_message, title_alone
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
@@ -164,16 +164,19 @@ class Notifier:
             is_surplus = len(outbox) - index > defaults.NOTIFY_OUTBOX_MESSAGES
             if not waiting or is_old or is_surplus:
                 for name in waiting:
-                    _log.error("notify.dropped", receiver=name, title=message.title)
-                    self._metrics.notifications.labels(name, "dropped").inc()
+                    self._note_dropped(name, message)
                 del outbox[index]
+
+    def _note_dropped(self, receiver_name: str, message: Notification) -> None:
+        _log.error("notify.dropped", receiver=receiver_name, title=message.title)
+        self._metrics.notifications.labels(receiver_name, "dropped").inc()
 
     async def _drain(self, receiver: Receiver) -> None:
         """Delivers a receiver's queued notifications in order, and retries failures with exponential backoff."""
         delay_s = _FIRST_RETRY_S
         while queued := self.queued(receiver):
             await self._save()
-            if await self._is_current() and await self._attempt(receiver, queued[0]):
+            if await self._is_current() and await self._deliver(receiver, queued[0]):
                 # The record may have been replaced meanwhile, and other receivers may have got the message.
                 for message in self.queued(receiver)[:1]:
                     if (message.created_at_unix_ms, message.title) == (queued[0].created_at_unix_ms, queued[0].title):
@@ -182,6 +185,19 @@ class Notifier:
             else:
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, defaults.NOTIFY_RETRY_DELAY_MS / 1000)
+
+    async def _deliver(self, receiver: Receiver, message: Notification) -> bool:
+        """Tries to deliver a notification, and returns whether it can leave the receiver's queue.
+
+        If the provider refuses the message permanently, its title is sent alone. If that is refused too, the message is
+        dropped, so that it does not block those behind it.
+        """
+        result = await self._attempt(receiver, message)
+        if result.is_refused:
+            result = await self._attempt(receiver, title_alone(message))
+        if result.is_refused:
+            self._note_dropped(receiver.name, message)
+        return result.is_refused or not result.error
 
     async def _beat(self, receiver: Receiver) -> None:
         """Sends one heartbeat to an external monitor if the cluster works, and sleeps until the next is due.
@@ -193,17 +209,18 @@ class Notifier:
         if not works or self._may_be_rehearsal():  # a rehearsal's heartbeats would hide an outage of production
             await asyncio.sleep(_FIRST_RETRY_S)
             return
-        if not await self._attempt(receiver, Notification()):
+        if (await self._attempt(receiver, Notification())).error:
             await asyncio.sleep(_FIRST_RETRY_S)
             await self._attempt(receiver, Notification())
         await asyncio.sleep(due_s - self._clock.monotonic_s())
 
-    async def _attempt(self, receiver: Receiver, message: Notification) -> bool:
+    async def _attempt(self, receiver: Receiver, message: Notification) -> SendResult:
         if (url := self.stored().urls.get(receiver.id)) is None:
-            return False
+            return SendResult("the receiver has been removed")
         if self._may_be_rehearsal():
             message = marked_as_restored(message)
-        error = await self.run_sender("heartbeat" if receiver.heartbeat else "send", url, message)
+        result = await self.run_sender("heartbeat" if receiver.heartbeat else "send", url, message)
+        error = result.error
         self.record.deliveries[receiver.id].CopyFrom(Delivery(at_unix_ms=self._clock.unix_ms(), error=error))
         self.record = deepcopy(self.record)  # a protobuf message never frees the memory of its old values
         self._metrics.notifications.labels(receiver.name, "failed" if error else "ok").inc()
@@ -211,7 +228,7 @@ class Notifier:
             _log.warning("notify.failed", receiver=receiver.name, reason=error)
         elif not receiver.heartbeat:
             _log.info("notify.sent", receiver=receiver.name, title=message.title)
-        return not error
+        return result
 
     def _may_be_rehearsal(self) -> bool:
         return is_in_recovery_mode(cluster_of(self._store))

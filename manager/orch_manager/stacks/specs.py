@@ -42,6 +42,7 @@ def without_tunables(spec: ClusterSpec) -> ClusterSpec:
     stripped.orchestration.ClearField("task_history_limit")
     stripped.network.ClearField("data_path_port")
     stripped.ClearField("ingress")
+    stripped.ClearField("backup_min_age_ms")
     # An empty submessage is equivalent to an absent one.
     for part in ("dispatcher", "orchestration", "network"):
         if not getattr(stripped, part).ByteSize():

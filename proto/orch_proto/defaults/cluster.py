@@ -483,6 +483,9 @@ BACKUP_KEEP_HOURLY: Final = _group.add("hourly backups kept", 24, "count", "defa
 BACKUP_KEEP_DAILY: Final = _group.add("daily backups kept", 7, "count", "default", "a week")
 BACKUP_KEEP_WEEKLY: Final = _group.add("weekly backups kept", 4, "count", "default", "a month")
 BACKUP_KEEP_MONTHLY: Final = _group.add("monthly backups kept", 6, "count", "default", "half a year")
+BACKUP_MIN_AGE_MS: Final = _group.add(
+    "age before which no backup is forgotten", 7 * 86_400_000, "ms", "default", "time to notice a leaked key"
+)
 BACKUP_PRUNE_MS: Final = _group.add(
     "time between two prunes of a repository", 86_400_000, "ms", "limit", "each prune rewrites data"
 )
@@ -511,7 +514,10 @@ BACKUP_FUTURE_MS: Final = _group.add(
     "a later date must come from a wrong clock",
 )
 BACKUPS_AT_ONCE: Final = _group.add(
-    "nodes that back up volumes at once", 4, "count", "limit", "they share the target's bandwidth"
+    "backups of volumes that run at once", 4, "count", "limit", "they share the target's bandwidth"
+)
+BACKUPS_PER_NODE: Final = _group.add(
+    "backups of volumes that run at once on a node", 2, "count", "limit", "one slow backup holds up no other"
 )
 BACKUP_PERMIT_MS: Final = _group.add(
     "longest time that one backup delays those of other nodes or of the cluster's state",

@@ -18,7 +18,7 @@ MESSAGE = Notification(
 
 
 def send(url: str, action: Literal["check", "send", "heartbeat"] = "send") -> str:
-    return asyncio.run(delivery.run_sender(action, url, MESSAGE))
+    return asyncio.run(delivery.run_sender(action, url, MESSAGE)).error
 
 
 def test_a_plain_url_gets_json_with_its_query_and_password() -> None:
@@ -29,6 +29,23 @@ def test_a_plain_url_gets_json_with_its_query_and_password() -> None:
     assert request.headers["Content-Type"] == "application/json"
     assert request.headers["Authorization"] == "Basic YW5uOnNlY3JldA=="
     assert [request.body[key] for key in ("title", "message", "type")] == [MESSAGE.title, MESSAGE.body, "failure"]
+
+
+@pytest.mark.parametrize(
+    ("scheme", "status", "is_refused"), [("http", 413, True), ("json", 400, True), ("http", 429, False)]
+)
+def test_a_permanent_refusal_differs_from_a_busy_provider(scheme: str, status: int, *, is_refused: bool) -> None:
+    with receiving(Http) as server:
+        result = asyncio.run(delivery.run_sender("send", f"{scheme}://{server.address}/{status}", MESSAGE))
+    assert result == delivery.SendResult(f"it answered with HTTP {status}", is_refused=is_refused)
+
+
+def test_a_long_message_is_cut_to_the_limit_of_its_provider() -> None:
+    long = Notification(title="node-2 is down", body="cause " * 2000, type="failure")
+    with receiving(Http) as server:
+        assert not asyncio.run(delivery.run_sender("send", f"ntfy://{server.address}/alerts", long)).error
+    (request,) = server.requests
+    assert 7000 < len(request.body["message"]) <= 7800
 
 
 def test_mail_arrives_as_plain_text() -> None:

@@ -81,6 +81,23 @@ def test_a_power_cut_reaches_only_the_stacks_that_it_hurts() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("refused_text", "types"), [("Cause:", ["failure", "success"]), ("[orch", ["success"])])
+def test_a_refused_message_does_not_block_the_next(refused_text: str, types: list[str]) -> None:
+    """If the provider refuses the details, it gets the title. If it refuses that too, the message is dropped."""
+
+    async def scenario() -> None:
+        async with outside_of_cluster() as outside:
+            await outside.add(GOOD)
+            outside.refuses = lambda message: message.type == "failure" and refused_text in message.title + message.body
+            await outside.power(on=False, for_s=62)
+            await outside.power(on=True, for_s=100)
+            assert outside.types() == types
+            assert not outside.listed()[0].queued
+
+    run(scenario())
+
+
+@pytest.mark.slow
 def test_retries_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orch_proto.defaults.NOTIFY_RETRY_MS", 60_000)
 

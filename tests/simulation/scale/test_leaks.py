@@ -6,6 +6,7 @@ from statistics import median
 
 import pytest
 
+from orch_manager.notifications.delivery import SendResult
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import RouteCounts, TrafficReport
 from orch_proto.objects_pb2 import Notification
@@ -40,8 +41,8 @@ def test_traffic_of_many_revisions() -> None:
 def test_results_of_deliveries() -> None:
     """Each attempt replaces the result of the last one."""
 
-    async def refuse(_action: str, _url: str, _message: Notification) -> str:
-        return "no" * 5000
+    async def refuse(_action: str, _url: str, _message: Notification) -> SendResult:
+        return SendResult("no" * 5000)
 
     async def scenario() -> None:
         async with outside_of_cluster() as outside:

@@ -321,6 +321,27 @@ async def test_slow_backups_starve_no_others_and_end_only_when_stuck(harness: Ha
 
 
 @with_target
+async def test_a_slow_backup_does_not_hold_up_another_on_its_node(harness: Harness) -> None:
+    """The second backup is complete while the first is still running."""
+    await harness.protect(database(volume="shop_data", on="node2"), database("logs", volume="shop_logs", on="node2"))
+    harness.endless = {DATA: 1}
+    slow = asyncio.create_task(harness.run("shop_data"))
+    await asyncio.sleep(1)
+    assert "volumes/shop_logs" in await asyncio.wait_for(harness.run("shop_logs"), 30)
+    harness.endless = {}
+    assert DATA in await slow
+
+
+@with_target
+async def test_every_retention_comes_with_the_minimum_age(harness: Harness) -> None:
+    """That includes the retention of the cluster's state."""
+    await harness.protect()
+    forgetting = [call for _, call in harness.calls if call.step == FORGET]
+    assert {call.repositories[0].name for call in forgetting} == {DATA, "state"}
+    assert {call.min_age_ms for call in forgetting} == {7 * 24 * 3_600_000}
+
+
+@with_target
 async def test_read_only_credentials_are_only_enough_during_a_pause(harness: Harness) -> None:
     """Not even --force resumes with them."""
     await harness.protect()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+from orch_manager.notifications.delivery import SendResult
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Notification, Receiver
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
@@ -22,13 +23,18 @@ class Outside:
         self.cluster = cluster
         self.received: dict[str, list[Notification]] = {GOOD: [], BAD: []}
         self.down: set[str] = set()
+        self.refuses: Callable[[Notification], bool] = lambda _message: False
         cluster.manager.notifier.run_sender = self.send
 
-    async def send(self, action: str, url: str, message: Notification) -> str:
+    async def send(self, action: str, url: str, message: Notification) -> SendResult:
         await asyncio.sleep(20 if url in self.down else 1)
-        if action != "check" and url not in self.down:
+        if url in self.down:
+            return SendResult("it did not answer in time")
+        if self.refuses(message):
+            return SendResult("it answered with HTTP 400", is_refused=True)
+        if action != "check":
             self.received[url].append(message)
-        return "it did not answer in time" if url in self.down else ""
+        return SendResult()
 
     def types(self, url: str = GOOD) -> list[str]:
         return [message.type for message in self.received[url]]

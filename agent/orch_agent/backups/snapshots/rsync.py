@@ -5,23 +5,25 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
 from orch_agent.backups.snapshots import rsync_helper
 from orch_agent.backups.snapshots.freezing import TaskFreezer
 from orch_agent.backups.snapshots.interface import VolumeSnapshot
-from orch_agent.backups.snapshots.rsync_helper import Copied, CopyProgress, CopyVolumes, Directories, Sizes
+from orch_agent.backups.snapshots.rsync_helper import Copied, CopyProgress, CopyVolumes, Directories, Measured, Sizes
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes.archive_helper import Proceed
 from orch_agent.volumes.errors import NoSpace, VolumeError
 from orch_agent.volumes.store import VolumeStore
+from orch_agent.volumes.unpacking import require_space
 from orch_proto import defaults
 from orch_proto.node_pb2 import ImageTransfer
+from orch_support.waiting import wait_until
 
 _EXIT_TIMEOUT_S: Final = 60.0
 
@@ -46,12 +48,42 @@ class _Progress:
                 self._shown.total_bytes = message.total_bytes
 
 
+class SpaceReservations:
+    """Makes a backup wait while the disk has no room for its copy beside those of other backups.
+
+    Two copies that fit only one at a time would otherwise fill the disk together, and both backups would fail.
+    """
+
+    def __init__(self) -> None:
+        self._sizes: list[int] = []
+        self._released = asyncio.Event()
+
+    async def reserve(self, directory: Path, size_bytes: int) -> Callable[[], None]:
+        """Waits until a copy fits into `directory` or is the only one. Returns a function that releases its space."""
+
+        def may_start() -> bool:
+            try:
+                require_space(directory, size_bytes + sum(self._sizes))
+            except NoSpace:
+                return not self._sizes
+            return True
+
+        def release() -> None:
+            self._sizes.remove(size_bytes)
+            self._released.set()
+
+        await wait_until(may_start, self._released)
+        self._sizes.append(size_bytes)
+        return release
+
+
 class RsyncSnapshotter:
     """A `Snapshotter` that makes a second copy beside the volumes. After a crash, `VolumeStore` removes that."""
 
     def __init__(self, store: VolumeStore, freezer: TaskFreezer) -> None:
         self._store = store
         self._freezer = freezer
+        self._space = SpaceReservations()
 
     @asynccontextmanager
     async def take(
@@ -69,18 +101,21 @@ class RsyncSnapshotter:
         self, volumes: Sequence[str], max_pause_ms: int, progress: _Progress, cleanup: AsyncExitStack
     ) -> VolumeSnapshot:
         copies = {}
+        reservation = cleanup.enter_context(ExitStack())  # it ends last, when the copies have been removed
         try:
             for volume in volumes:
                 copies[volume] = await asyncio.to_thread(self._store.stage_empty)
                 cleanup.push_async_callback(self._discard, copies[volume])
-            return await self._copy(copies, max_pause_ms, progress)
+            return await self._copy(copies, max_pause_ms, progress, reservation)
         except RelayFailed as error:
             kind = NoSpace if error.code == "RESOURCE_EXHAUSTED" else VolumeError
             raise kind(error.reason, error.advice or "try again") from error
         except OSError as error:
             raise VolumeError(f"cannot copy the volume: {error}", "check the node's disk") from error
 
-    async def _copy(self, copies: Mapping[str, Path], max_pause_ms: int, progress: _Progress) -> VolumeSnapshot:
+    async def _copy(
+        self, copies: Mapping[str, Path], max_pause_ms: int, progress: _Progress, reservation: ExitStack
+    ) -> VolumeSnapshot:
         identities = await asyncio.to_thread(self._identities, copies)
         group = await asyncio.to_thread(self._directories, copies)
         request = CopyVolumes(group, max_pause_ms)
@@ -93,6 +128,9 @@ class RsyncSnapshotter:
                 await progress.follow(helper)
                 self._require_populated(group)
 
+            measured: Measured = await helper.receive(Measured)
+            reservation.callback(await self._space.reserve(Path(group[0].copy), measured.copy_bytes))
+            helper.send(Proceed())
             await progress.follow(helper)
             pause = await self._freezer.run_frozen(list(copies), last_pass, max_pause_ms)
             if await asyncio.to_thread(self._identities, copies) != identities:

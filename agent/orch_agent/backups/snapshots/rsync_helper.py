@@ -72,6 +72,12 @@ class CopyProgress(Message, frozen=True):
     total_bytes: _Size
 
 
+class Measured(Message, frozen=True):
+    """Reports how much space the copies will need. The helper then waits for `Proceed`."""
+
+    copy_bytes: _Size
+
+
 class Copied(Message, frozen=True):
     """Reports the end of a pass."""
 
@@ -150,7 +156,9 @@ def _copy_live(request: CopyVolumes, untracked_devices: set[int], agent: AgentCh
     for _ in range(_LIVE_PASSES):
         baselines = {each: Baseline(each.source, untracked_devices) for each in request.group}
         if not previous:
-            require_space(Path(request.group[0].copy), sum(each.size.copy_bytes for each in baselines.values()))
+            copy_bytes = sum(each.size.copy_bytes for each in baselines.values())
+            _report_and_wait(agent, Measured(copy_bytes))
+            require_space(Path(request.group[0].copy), copy_bytes)
         began_s = time.monotonic()
         for directories, baseline in previous.items():
             baseline.remove_changed(directories.copy)
@@ -162,8 +170,8 @@ def _copy_live(request: CopyVolumes, untracked_devices: set[int], agent: AgentCh
     return previous
 
 
-def _report_and_wait(agent: AgentChannel) -> None:
-    agent.send(Copied())
+def _report_and_wait(agent: AgentChannel, report: Message) -> None:
+    agent.send(report)
     if agent.receive(Proceed) is None:
         raise VolumeError("the snapshot was interrupted", "try again")
 
@@ -175,11 +183,11 @@ def _work(request: CopyVolumes, agent: AgentChannel) -> Sizes:
         untracked_devices = memory_devices()
         _confine(request.group)
         baselines = _copy_live(request, untracked_devices, agent)
-        _report_and_wait(agent)
+        _report_and_wait(agent, Copied())
         for directories, baseline in baselines.items():
             baseline.remove_changed(directories.copy)
             _rsync(directories, baseline.size, agent, is_live=False)
-        _report_and_wait(agent)
+        _report_and_wait(agent, Copied())
         return Sizes({each.volume: apparent_bytes(each.copy) for each in request.group})
     except NoSpace as error:
         why = f"the node needs room for a second copy of the volume, but {error.reason}"

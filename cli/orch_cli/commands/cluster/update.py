@@ -59,6 +59,12 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         help="UDP port for traffic between tasks (default: 4789)",
     )
     parser.add_argument(
+        "--backup-min-age",
+        type=_duration_ms,
+        metavar="DURATION",
+        help="keep every backup for at least this long, whatever its volume's retention says (default: 7d)",
+    )
+    parser.add_argument(
         "--autolock",
         action="store_true",
         default=None,
@@ -165,6 +171,7 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
         arguments.dispatcher_heartbeat,
         arguments.task_history_limit,
         arguments.data_path_port,
+        arguments.backup_min_age,
         arguments.acme_eab_id,
     )
     ingress = _ingress_settings(arguments)
@@ -190,6 +197,8 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
             spec.orchestration.task_history_limit = arguments.task_history_limit
         if arguments.data_path_port is not None:
             spec.network.data_path_port = arguments.data_path_port
+        if arguments.backup_min_age is not None:
+            spec.backup_min_age_ms = max(arguments.backup_min_age, 1)  # a stored 0 would mean the default
 
     async with connect(arguments) as cluster:
         if changes_settings:

@@ -19,6 +19,7 @@ from orch_manager.releases.local_images import local_images
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volumes.backups import policy_of
 from orch_manager.store.store import Store
+from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records, schedule
 from orch_manager.volumes.backups.base_images import base_images
@@ -68,8 +69,9 @@ class BackupOperations:
         self._images = images
         self._state_parts = state_parts
         self._clock = clock
-        #: By repository, and by node: a node needs room for a copy of whatever it saves.
+        #: The lock of each repository, and the permits for each node's backups, while they are in use.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._node_permits: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._permits = asyncio.Semaphore(defaults.BACKUPS_AT_ONCE)
         self._checking = asyncio.Lock()
         #: When the state first changed after its last backup began, or 0.
@@ -94,7 +96,8 @@ class BackupOperations:
         policies = [each.backup for each in group.policies]
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
         async with (
-            self._locked(report, *names, group.node_id),
+            self._locked(report, *names),
+            self._node_permits.setdefault(group.node_id, asyncio.Semaphore(defaults.BACKUPS_PER_NODE)),
             self._concurrency_limit(),
             self._attempt(what, names) as settings,
         ):
@@ -116,7 +119,7 @@ class BackupOperations:
 
     @asynccontextmanager
     async def _concurrency_limit(self) -> AsyncIterator[None]:
-        """Waits until few enough nodes are saving. A long backup soon stops counting, so that it starves no other."""
+        """Waits until few enough backups are running. A long backup stops counting, so that it starves no other."""
         await self._permits.acquire()
         expiry = asyncio.create_task(asyncio.sleep(defaults.BACKUP_PERMIT_MS / 1000), name="backup-permit")
         expiry.add_done_callback(lambda _: self._permits.release())
@@ -289,7 +292,7 @@ class BackupOperations:
 
     @asynccontextmanager
     async def _locked(self, report: Reporter, *names: str) -> AsyncIterator[None]:
-        """Holds some locks. All callers take the state before the images, volumes in sorted order, and a node last."""
+        """Locks repositories. To avoid deadlocks, callers lock the state before the images, and volumes by name."""
         async with AsyncExitStack() as stack:
             for name in names:
                 lock = self._locks.setdefault(name, asyncio.Lock())
@@ -358,6 +361,7 @@ class BackupOperations:
         prune = schedule.is_prune_due(record, self._clock.unix_ms())
         call.MergeFrom(BackupCall(keep=keep, backup_ids=backup_ids, prune=prune))
         call.kept_until_unix_ms = record.kept_until_unix_ms
+        call.min_age_ms = cluster_of(self._store).spec.backup_min_age_ms or defaults.BACKUP_MIN_AGE_MS
         call.description.CopyFrom(SavedBackup(time_unix_ms=self._clock.unix_ms(), team=record.last.team))
         try:
             left = await self._steps.run(what, node_id, call)

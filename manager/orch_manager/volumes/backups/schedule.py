@@ -1,4 +1,4 @@
-"""Decides when a repository's next backup is due, and how many to keep. Each function returns a new value."""
+"""Decides when a repository's next backup is due, and how many backups to keep. No function changes its arguments."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _CLOCK_SKEW_MS: Final = 60_000
 
 
 def planned(stored: BackupRecord, policy: BackupPolicy | None, now_ms: int) -> BackupRecord:
-    """Returns a record with the times that follow from its policy. However many were missed, one backup is due."""
+    """Returns a copy of a record with the times at which its next backup is due and overdue, according to its policy.
+
+    However many scheduled backups were missed, only one is due. Without a policy, none is due.
+    """
     record = copy_of(stored)
     if policy is None:
         record.due_at_unix_ms = record.overdue_at_unix_ms = 0
@@ -55,14 +58,14 @@ def planned(stored: BackupRecord, policy: BackupPolicy | None, now_ms: int) -> B
 
 
 def due_now(stored: BackupRecord, now_ms: int) -> BackupRecord:
-    """Returns a record whose next backup does not wait for the schedule."""
+    """Returns a copy of a record whose next backup is due at once."""
     record = copy_of(stored)
     record.due_at_unix_ms = min(stored.due_at_unix_ms or now_ms, now_ms)
     return record
 
 
 def succeeded(stored: BackupRecord, saved: SavedBackup, policy: BackupPolicy | None, now_ms: int) -> BackupRecord:
-    """Returns a record after a complete backup."""
+    """Returns a copy of a record that has `saved` as its last backup, no failure, and the time of its next backup."""
     record = copy_of(stored)
     record.last.CopyFrom(saved)
     record.last.ClearField("image_ids")  # there may be thousands, and only a restore needs them
@@ -82,7 +85,7 @@ def failed(stored: BackupRecord, why: str, advice: str, now_ms: int) -> BackupRe
 
 
 def continued(earlier: LastingFailure, why: str, advice: str, now_ms: int) -> LastingFailure:
-    """Returns a failure that began with the earlier one, if there is one."""
+    """Returns a failure with the given texts. If `earlier` is set, the new failure keeps its start time."""
     return LastingFailure(since_unix_ms=earlier.since_unix_ms or now_ms, why=why, advice=advice)
 
 
@@ -105,7 +108,10 @@ def is_prune_due(record: BackupRecord, now_ms: int) -> bool:
 
 
 def retention(policies: Sequence[BackupPolicy]) -> Retention:
-    """Returns what to keep of a group. It is restored from one moment, so all its volumes keep the same backups."""
+    """Returns the retention of a group of volumes, which keeps every backup that any of their policies keeps.
+
+    A group is restored to one moment, so all its volumes must keep the same backups.
+    """
     wishes = [policy.keep if policy.HasField("keep") else _DEFAULT_RETENTION for policy in policies]
     keep = Retention()
     for field in Retention.DESCRIPTOR.fields:

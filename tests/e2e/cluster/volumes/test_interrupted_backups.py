@@ -46,6 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         playground.orch("backup", "target", "set", str(playground.folder / "target"))
+        playground.orch("cluster", "update", "--backup-min-age=0")
         playground.deploy("shop", STACK)
         with (volumes(playground) / "shop_data/_data/blob").open("wb", buffering=0) as file:
             file.write(BLOB)

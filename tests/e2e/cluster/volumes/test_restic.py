@@ -251,7 +251,7 @@ def test_the_death_of_a_host(target: BackupTarget, data: Path, tmp_path: Path, m
 
     monkeypatch.setattr(defaults, "BACKUP_LOCK_WAIT_MS", 0)
     repository = ResticRepository(target, VOLUME)
-    asyncio.run(repository.keep_only(Retention(), team="shop"))
+    asyncio.run(repository.keep_only(Retention(), now_ms=newest.time_unix_ms, min_age_ms=0, team="shop"))
     asyncio.run(repository.prune())
     assert asyncio.run(repository.backups()) == [newest]
     assert not list(locks.iterdir())
@@ -293,5 +293,18 @@ def test_retention_spares_the_backups_of_a_deleted_volume(target: BackupTarget, 
     """It still thins out those of the new volume with that name."""
     old, _, newest = (asyncio.run(save(target, data, 1_790_000_000_000 + step * 1000)) for step in range(3))
     repository = ResticRepository(target, VOLUME)
-    asyncio.run(repository.keep_only(Retention(), team="shop", kept_until_ms=old.time_unix_ms))
+    asyncio.run(
+        repository.keep_only(
+            Retention(), now_ms=newest.time_unix_ms, min_age_ms=0, team="shop", kept_until_ms=old.time_unix_ms
+        )
+    )
     assert asyncio.run(repository.backups()) == [old, newest]
+
+
+@pytest.mark.slow
+def test_no_retention_forgets_recent_backups(target: BackupTarget, data: Path) -> None:
+    """Backups within the minimum age stay, and so does the newest one before them."""
+    _, *kept = (asyncio.run(save(target, data, 1_790_000_000_000 + step * 1000)) for step in range(4))
+    repository = ResticRepository(target, VOLUME)
+    asyncio.run(repository.keep_only(Retention(last=1), now_ms=kept[-1].time_unix_ms, min_age_ms=1500, team="shop"))
+    assert asyncio.run(repository.backups()) == kept

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from orch_agent.backups import failures, restic
 from orch_agent.backups.locks import ResticLock, stale_after_s
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.service import BackupCalls
+from orch_agent.backups.snapshots.rsync import SpaceReservations
 from orch_agent.backups.state import read_newest_state
 from orch_agent.errors import RelayFailed
 from orch_model.backups.targets import target_problem
@@ -104,13 +106,31 @@ def test_an_incomplete_backup_is_forgotten(tmp_path: Path, monkeypatch: pytest.M
 
 def test_the_retention_spares_the_present_and_other_teams(monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup from the future takes no other's place, and the new owner of a name forgets only its own."""
-    run = AsyncMock()
-    monkeypatch.setattr(restic, "run", run)
+    run = AsyncMock(return_value=(b"[]", []))
+    monkeypatch.setattr(ResticRepository, "_output", run)
     backups = [SavedBackup(team="old"), *(SavedBackup(team="new", time_unix_ms=each) for each in (1, 2, 99))]
     monkeypatch.setattr(ResticRepository, "backups", AsyncMock(return_value=backups))
-    asyncio.run(ResticRepository(DIRECTORY, STATE).keep_only(Retention(daily=3), now_ms=2, team="new"))
+    asyncio.run(ResticRepository(DIRECTORY, STATE).keep_only(Retention(daily=3), now_ms=2, min_age_ms=0, team="new"))
     wanted = {"--keep-last=2", "--keep-daily=4", "--keep-weekly=0", "--tag=orch,team=new", "--keep-tag=team=old"}
-    assert wanted <= set(run.call_args.args[2].arguments)
+    assert wanted <= set(run.call_args.args)
+
+
+def test_copies_share_the_disk_only_if_they_fit_together(tmp_path: Path) -> None:
+    """A small copy starts beside a large one, and a second large one waits for the first."""
+    large_bytes = shutil.disk_usage(tmp_path).free * 6 // 10
+
+    async def scenario() -> None:
+        space = SpaceReservations()
+        release = await space.reserve(tmp_path, large_bytes)
+        release_small = await space.reserve(tmp_path, 1)
+        release_small()
+        second = asyncio.create_task(space.reserve(tmp_path, large_bytes))
+        await asyncio.sleep(0)
+        assert not second.done()
+        release()
+        await second
+
+    asyncio.run(scenario())
 
 
 def test_an_earlier_state_can_be_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
