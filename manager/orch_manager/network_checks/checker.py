@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Final
 
 from orch_consensus.errors import TRANSIENT_ERRORS
+from orch_manager import background
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.network_checks.findings import problems_of, updated_problems
@@ -25,7 +27,6 @@ from orch_proto.objects_pb2 import NODE_STATE_READY, Network, NetworkProblem, No
 from orch_rpc.examination import examine
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
-from orch_support.waiting import wait_for_event
 
 _log = loggers.get("network_checks")
 _CHECKS_AT_ONCE: Final = 8
@@ -74,20 +75,20 @@ class NetworkChecker:
         try:
             async with TaskGroup() as tasks:
                 tasks.create_task(self._follow_store(), name="network-check-triggers")
-                while True:
-                    self._wake.clear()
-                    now_s = self._clock.monotonic_s()
-                    candidates = self._candidates()
-                    group = self._schedule.start(candidates, now_s) if self._running < _CHECKS_AT_ONCE else []
-                    if group:
-                        self._running += 1
-                        tasks.create_task(self._run_check(group), name="network-check")
-                    else:
-                        wait_s = self._schedule.next_s(candidates, now_s) - now_s
-                        await wait_for_event(self._wake, min(wait_s, _LONGEST_WAIT_S))
-                    await asyncio.sleep(_PACE_S)
+                await background.repeat("network-checks", partial(self._start_due, tasks), self._wake, pause_s=_PACE_S)
         finally:
             self._registry.network_listener = None
+
+    async def _start_due(self, tasks: TaskGroup) -> float:
+        """Starts one check if any is due, and returns the seconds until the next one may be."""
+        now_s = self._clock.monotonic_s()
+        candidates = self._candidates()
+        group = self._schedule.start(candidates, now_s) if self._running < _CHECKS_AT_ONCE else []
+        if not group:
+            return min(self._schedule.next_s(candidates, now_s) - now_s, _LONGEST_WAIT_S)
+        self._running += 1
+        tasks.create_task(self._run_check(group), name="network-check")
+        return 0
 
     def _candidates(self) -> dict[str, list[str]]:
         """Returns the IDs of the nodes that can be checked now, each with the nodes that its stored problems name."""
@@ -138,7 +139,7 @@ class NetworkChecker:
             _log.warning("network.problems_not_stored", error=error)
             self._schedule.finish(group, self._clock.monotonic_s(), has_problems=True)
         except Exception as error:
-            _log.exception("network.check_failed", error)
+            background.report_error("network-checks", error)
             self._schedule.finish(group, self._clock.monotonic_s(), has_problems=False)
         else:
             self._schedule.finish(group, self._clock.monotonic_s(), has_problems=has_problems)

@@ -72,9 +72,8 @@ def sample_message(cluster: Cluster, author: str, now_ms: int) -> Notification:
 
 def title_alone(message: Notification) -> Notification:
     """Returns a notification without its details, for a provider that has refused the whole message."""
-    short = copy_of(message)
-    short.body = "For details, run: orch status"  # most providers require a body
-    return short
+    body = "For details, run: orch status"  # most providers require a body
+    return Notification(title=message.title, body=body, type=message.type)
 
 
 def marked_as_restored(message: Notification) -> Notification:

@@ -9,6 +9,7 @@ from copy import deepcopy
 from typing import Final
 
 from orch_consensus.errors import ProposalError
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.events.reader import EventReader
 from orch_manager.notifications.audiences import decide_for_all
@@ -98,8 +99,8 @@ class Notifier:
                     seen_index, seen_s = self._store.index, now_s
                     try:
                         await self._look(finder)
-                    except Exception as error:  # only log it, since the next leader would fail on the same state
-                        _log.exception("notify.check_failed", error)
+                    except Exception as error:  # queued messages and heartbeats must still be sent
+                        background.report_error("notifications", error)
                 self._prune()
                 await self._save()
                 senders = {key: task for key, task in senders.items() if not task.done()}

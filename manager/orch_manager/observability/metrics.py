@@ -15,6 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from orch_consensus.datastore import DatastoreStatus, EndpointStatus, Observer, Role, Suffrage
 from orch_consensus.errors import DatastoreFull
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
@@ -254,6 +255,12 @@ class StateCollector:
         for reason, count in self._dropped.items():
             dropped.add_metric([reason], count)
         yield dropped
+        errors = CounterMetricFamily(
+            "orch_background_errors", "Unexpected errors in the leader's background services.", labels=["name"]
+        )
+        for name, count in list(background.crash_counts.items()):
+            errors.add_metric([name], count)
+        yield errors
 
     def _task_failures(self) -> Metric:
         family = CounterMetricFamily(

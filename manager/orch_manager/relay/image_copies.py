@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
@@ -76,16 +77,16 @@ class ImageCopies:
         signal = self._store.signal(Service, Stack, Node)
         changes = self._store.watch(Service, Stack)
         self._names = None
+
+        async def step() -> float | None:
+            await asyncio.sleep(_SETTLE_S)
+            signal.take()
+            await self._check_all(changes.drain())
+            now_s = self._clock.monotonic_s()
+            return min((due_s - now_s for due_s in self._due_s.values()), default=None)
+
         try:
-            while not signal.closed:
-                await asyncio.sleep(_SETTLE_S)
-                signal.take()
-                try:
-                    await self._check_all(changes.drain())
-                except Exception as error:  # a problem with an image must not stop the leader
-                    _log.exception("image.check_failed", error)
-                now_s = self._clock.monotonic_s()
-                await signal.wait(min((due_s - now_s for due_s in self._due_s.values()), default=None))
+            await background.repeat("image-copies", step, signal.wake)
         finally:
             signal.close()
             changes.close()

@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Final
 
 from orch_consensus.errors import ProposalError
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.route_certificates import decisions
@@ -101,20 +102,21 @@ class Issuer:
             async with TaskGroup() as group:
                 group.create_task(self._follow(watch))
                 group.create_task(self.dns.delete_records())
-                while True:
-                    self._wake.clear()
-                    now_ms = self._clock.unix_ms()
-                    due = (host for host, due_ms in self._due.items() if due_ms <= now_ms)
-                    hosts = list(islice(due, _HOSTS_PER_WRITE))
-                    if hosts:
-                        await self._visit(hosts)
-                    while host := self._next_in_line():
-                        self._running[host] = self._waiting.pop(host)
-                        group.create_task(self._work(host))
-                    wait_s = min((min(self._due.values()) - now_ms) / 1000, _LONGEST_WAIT_S) if self._due else None
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(0 if hosts else wait_s):
-                            await self._wake.wait()
+                await background.repeat("certificates", partial(self._start_due, group), self._wake)
+
+    async def _start_due(self, tasks: TaskGroup) -> float | None:
+        """Updates the certificates that are due and starts their orders. Returns the seconds until more are due."""
+        now_ms = self._clock.unix_ms()
+        due = (host for host, due_ms in self._due.items() if due_ms <= now_ms)
+        hosts = list(islice(due, _HOSTS_PER_WRITE))
+        if hosts:
+            await self._visit(hosts)
+        while host := self._next_in_line():
+            self._running[host] = self._waiting.pop(host)
+            tasks.create_task(self._work(host))
+        if hosts:
+            return 0
+        return min((min(self._due.values()) - now_ms) / 1000, _LONGEST_WAIT_S) if self._due else None
 
     async def retry(self, services: Iterable[Service]) -> bool:
         """Retries the failed certificate orders for the hosts of services that a user has just deployed.

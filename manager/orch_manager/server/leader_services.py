@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from orch_consensus.errors import DatastoreStopped, NotLeader
+from orch_manager import background
 from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control_loops.allocator.loop import Allocator
@@ -37,7 +39,7 @@ from orch_support.cancellation import TaskGroup
 _log = loggers.get("manager")
 #: How many times to poll, 1 ms apart, for the dispatcher to start.
 _SETTLE_POLLS: Final = 200
-#: An additional leader-only coroutine that runs until cancelled, such as membership reconciliation.
+#: A background service of the leader, such as membership reconciliation. It runs until it is cancelled.
 LeaderService = Callable[[], Coroutine[Any, Any, None]]
 #: The old names of the control loops that were renamed since 0.2.0. The metric label ``stage`` keeps these values.
 _STAGE_LABELS = {
@@ -100,7 +102,7 @@ class LeaderServices:
             await asyncio.sleep(0.001)
 
     async def wait_crashed(self) -> None:
-        """Waits until one of the leader's background services crashes, and then raises an error.
+        """Waits until the dispatcher or the runner of the control loops crashes, and then raises an error.
 
         Raises:
             Internal: always. A crash is a bug, so the process exits and orchd restarts it.
@@ -167,16 +169,20 @@ class LeaderServices:
 
         reconcile_errors.on_failure = on_failure
         self._registry.traffic.on_news = runner.wake
+        services: dict[str, LeaderService] = {
+            "task-examiner": examiner.run,
+            "network-checks": lambda: NetworkChecker(self._registry).run(),
+            "transitions": partial(transitions.run, self._store, reconcile_errors),
+            "rejections": partial(transitions.audit_rejections, self._store, reconcile_errors),
+            **self._extra_services,
+        }
         try:
             async with TaskGroup() as group:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
-                group.create_task(examiner.run(), name="task-examiner")
-                group.create_task(NetworkChecker(self._registry).run(), name="network-checks")
-                group.create_task(transitions.run(self._store, reconcile_errors), name="transitions")
-                group.create_task(transitions.audit_rejections(self._store, reconcile_errors), name="rejections")
-                for name, service in self._extra_services.items():
-                    group.create_task(service(), name=name)
+                for name, service in services.items():
+                    # A service runs until it is cancelled, so this only restarts it after an error.
+                    group.create_task(background.repeat(name, service), name=name)
         except* (NotLeader, DatastoreStopped):
             _log.info("leader.stopped")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
 from orch_manager.releases.atomic import failure_of, is_open, is_overdue, removes_service
@@ -23,10 +24,8 @@ from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable
-from orch_support import loggers
 from orch_support.cancellation import TaskGroup
 
-_log = loggers.get("control")
 _METHOD: Final = "Control/ApplyStack"
 _CHECK_S: Final = 0.5
 _RETRY_S: Final = 5
@@ -73,7 +72,7 @@ class AtomicRollbacks:
             except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(_RETRY_S)
             except Exception as error:  # An error in one stack must not stop the leader.
-                _log.exception("stack.rollback_failed", error, stack=name_of(stack))
+                background.report_error("atomic-releases", error)
                 await asyncio.sleep(_RETRY_S)
 
     async def _step(self, stack: Stack, *, is_informed: bool) -> None:

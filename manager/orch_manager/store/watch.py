@@ -118,14 +118,15 @@ class ChangeSignal:
         self._feed = feed
         self._kinds = kinds
         self._changed: set[Kind] = set()
-        self._wake = asyncio.Event()
+        #: Set by each change, for a caller that does not need to know its kind.
+        self.wake = asyncio.Event()
         self.closed = False
 
     def take(self) -> frozenset[Kind]:
         """Returns the kinds of object that have changed since the last call, and resets the signal."""
         changed = frozenset(self._changed)
         self._changed.clear()
-        self._wake.clear()
+        self.wake.clear()
         return changed
 
     async def wait(self, timeout_s: float | None = None) -> frozenset[Kind]:
@@ -134,7 +135,7 @@ class ChangeSignal:
             return self.take()
         try:
             async with asyncio.timeout(timeout_s):
-                await self._wake.wait()
+                await self.wake.wait()
         except TimeoutError:
             return frozenset()
         return self.take()
@@ -143,13 +144,13 @@ class ChangeSignal:
         """Stops receiving changes and wakes the waiter."""
         self.closed = True
         self._feed.signals.discard(self)
-        self._wake.set()
+        self.wake.set()
 
     def notify(self, kinds: Iterable[Kind]) -> None:
         """Records that objects of these kinds changed, and wakes the waiter if it subscribed to any of them."""
         if relevant := self._kinds.intersection(kinds):
             self._changed.update(relevant)
-            self._wake.set()
+            self.wake.set()
 
 
 class ChangeFeed:

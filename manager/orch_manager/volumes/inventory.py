@@ -83,7 +83,9 @@ class VolumeInventory:
             try:
                 with self._store.watch(VolumeCopy) as watch:
                     async for event in watch:
-                        if isinstance(event, Resync):
+                        if isinstance(event, Resync):  # events were missed, so any node may be affected
+                            for node in self._calls.ready_nodes():
+                                start(node.id)
                             continue
                         for copy in (event.old, event.new):
                             if isinstance(copy, VolumeCopy) and known_state(copy) in OUT_OF_USE:

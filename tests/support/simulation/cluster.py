@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_consensus.datastore import Datastore, Observer, StateMachine
+from orch_manager import background
 from orch_manager.clock import IdSource
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.state import task_states
@@ -94,6 +95,7 @@ class SimulatedCluster:
             state_dir=self.state_dir,
         )
         self.datastore: MemoryDatastore | None = None
+        background.crash_counts.clear()
 
         def make_datastore(machine: StateMachine, _observer: Observer) -> Datastore:
             self.datastore = MemoryDatastore(self.log, machine, self.rng, lost_outcomes=self.lost_outcomes)
@@ -136,6 +138,7 @@ class SimulatedCluster:
         for result in results:
             if isinstance(result, Exception):
                 raise result
+        assert not background.crash_counts, "a background service has met an unexpected error"
 
     async def finish(self) -> None:
         """Stops everything."""

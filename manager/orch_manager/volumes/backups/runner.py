@@ -1,4 +1,4 @@
-"""The leader service that starts the backups that are due, and owns those that clients ask for."""
+"""The leader's background service that starts backups when they are due."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.state.task_states import node_is_up
@@ -28,14 +29,11 @@ from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.backups_pb2 import BackupRecord, BackupSettings
 from orch_proto.objects_pb2 import Node, Service, VolumeCopy
-from orch_rpc.errors import OrchError
-from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 
-_log = loggers.get("backups")
-#: The least time between two looks at the schedules.
+#: The shortest time between two checks of the schedules.
 _PAUSE_S: Final = 0.5
-#: The most, in case the clock is set.
+#: The longest time between two checks, in case the clock is changed.
 _IDLE_MS: Final = 600_000
 #: The state is saved early if such an object is created or deleted, or changes in one of these fields.
 _WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
@@ -57,7 +55,10 @@ _WORTH_SAVING: Final[dict[Kind, tuple[str, ...]]] = {
 
 
 class BackupRunner:
-    """Follows the schedules while this manager leads. A new leader finds in the records what is still due."""
+    """Starts the scheduled backups of volumes and of the cluster's state while this manager is the leader.
+
+    The due times are stored in the `BackupRecord` objects, so a new leader continues the schedules.
+    """
 
     def __init__(self, store: Store, operations: BackupOperations, clock: Clock) -> None:
         self._store = store
@@ -70,7 +71,7 @@ class BackupRunner:
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
-        """Runs until cancelled. Without a target, it only waits for one."""
+        """Runs the schedules until it is cancelled. It is idle until the cluster has a backup target."""
         self._is_running = True
         self._operations.known_states = ()
         try:
@@ -81,7 +82,7 @@ class BackupRunner:
             self._operations.state_changed_at_ms = self._clock.unix_ms()
             async with TaskGroup() as group:
                 group.create_task(self._watch(), name="backup-changes")
-                await self._follow_schedules()
+                await background.repeat("backups", self._step, self._wake, pause_s=_PAUSE_S)
         finally:
             self._is_running = False
             for task in self._tasks:
@@ -111,22 +112,9 @@ class BackupRunner:
                 elif event.kind in (BackupRecord, VolumeCopy, Node):
                     self._wake.set()
 
-    async def _follow_schedules(self) -> None:
-        while True:
-            self._wake.clear()
-            wait_ms = defaults.BACKUP_RETRY_MS
-            try:
-                with CancellationGuard():
-                    await self._replan()
-                    wait_ms = self._start_due()
-            except OrchError as error:
-                _log.warning("backup.planning_failed", reason=error)
-            except Exception as error:  # the next leader would fail on the same state
-                _log.exception("backup.planning_failed", error)
-            await asyncio.sleep(_PAUSE_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_ms / 1000 - _PAUSE_S):
-                    await self._wake.wait()
+    async def _step(self) -> float:
+        await self._replan()
+        return self._start_due() / 1000
 
     async def _replan(self) -> None:
         if names := await self._store.read_in_thread("", partial(records.outdated, self._store, self._clock.unix_ms())):
@@ -134,7 +122,7 @@ class BackupRunner:
                 await self._store.update(partial(records.replan, repositories=names), reason="backups", in_thread=True)
 
     def _start_due(self) -> int:
-        """Starts what is due, and returns the milliseconds until more is."""
+        """Starts the backups that are due, and returns the milliseconds until the next one is."""
         now_ms = self._clock.unix_ms()
         wait_ms = _IDLE_MS
         for record in sorted(self._store.all(BackupRecord), key=lambda record: record.due_at_unix_ms):
@@ -152,7 +140,7 @@ class BackupRunner:
         return wait_ms
 
     def _must_wait(self, record: BackupRecord) -> bool:
-        """Returns whether a transfer has locked a volume, or its node is down and that is already on record."""
+        """Returns whether a due backup must wait, because its volume is locked or its node is known to be down."""
         for copy in usable_copies(self._store, volume_of(record.id)):
             is_down = not node_is_up(self._store.get(Node, copy.node_id))
             if copy.HasField("lock") or (is_down and record.HasField("failure")):
@@ -168,17 +156,17 @@ class BackupRunner:
                 else:
                     await self._operations.save_state(report_nothing)
         except Exception as error:  # nothing is on record, so the backup is still due
-            if isinstance(error, OrchError):
-                _log.warning("backup.interrupted", repository=repository, reason=error)
-            else:
-                _log.exception("backup.crashed", error)
+            background.report_error("backups", error)
             await asyncio.sleep(defaults.BACKUP_RETRY_MS / 1000)
         self._started.discard(repository)
         self._wake.set()
 
 
 def is_worth_saving(event: Event) -> bool:
-    """Returns whether a change should not wait for the hourly backup. Containers and autoscaling never rest."""
+    """Returns whether a change to the cluster's state should be backed up soon, instead of with the hourly backup.
+
+    Changes to standalone containers and by the autoscaler are left out, because they can happen all the time.
+    """
     old, new = event.old, event.new
     item = new or old
     if event.kind not in _WORTH_SAVING or (isinstance(item, Service) and is_standalone(item)):
