@@ -262,6 +262,7 @@ async def test_a_damaged_or_deleted_backup_is_not_passed_over_in_silence(harness
     assert any("is missing from the target" in each for each in warnings)
     request = ListBackupsRequest(repository=DATA)
     assert (await harness.control.ListBackups(request, None)).warnings == [harness.warning]
+    await asyncio.sleep(30)  # the restored volume is backed up at once
     harness.repositories[DATA].clear()
     with pytest.raises(FailedPrecondition, match=harness.warning):
         await harness.control.ListBackups(request, None)
