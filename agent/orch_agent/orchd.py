@@ -16,6 +16,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 
 from msgspec import structs
@@ -33,6 +34,7 @@ from orch_agent.daemon.manager_process import ManagerStartup
 from orch_agent.daemon.manager_state import StateBackup, create_state, restore_state, uses_etcd
 from orch_agent.daemon.options import DaemonOptions, read_options
 from orch_agent.daemon.shutdown import is_host_shutting_down
+from orch_agent.daemon.target_restore import CANNOT_RESTORE
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import open_node_sockets, remove_node_sockets
 from orch_agent.host import systemd_notify
@@ -58,6 +60,7 @@ from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import Authorization
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
+from orch_rpc.tls import is_answering
 from orch_rpc.wakeups import merge_wakeups
 from orch_support import loggers
 from orch_support.cancellation import TaskGroup
@@ -371,6 +374,7 @@ class Orchd:
     ) -> daemon.RestoreClusterResponse:
         """Restores a cluster from a backup, with this node as its only manager.
 
+        The node is either in no cluster, or a worker whose managers are gone. A worker's tasks keep running.
         An unfit host is only reported, because it may be the only one that is left after a disaster.
 
         Args:
@@ -378,20 +382,45 @@ class Orchd:
             backup: what to restore.
 
         Raises:
-            FailedPrecondition: the node is already in a cluster.
+            FailedPrecondition: the node is a manager, or one of its managers answers.
             InvalidArgument: the file is not a valid backup.
         """
         async with self._membership_change:
-            self._require_no_cluster("cannot restore a cluster")
+            await self.check_restore()
+            worker = self._member
+            previous = worker.membership if worker is not None else None
             findings = check_system(read_host_files(), is_rootless=self._options.is_rootless)
-            addresses = await self._addresses("cannot restore a cluster", request)
+            wanted = completed_request(request, previous) if previous is not None else request
+            addresses = await self._addresses(CANNOT_RESTORE, wanted)
+            volumes = await worker.agent.current_volumes() if worker is not None else ()
             self._archive_manager_state()
-            membership = await restore_state(request, backup, self._options.state_dir, self._options.run_dir, addresses)
+            membership = await restore_state(
+                request, backup, self._options, addresses, worker=previous, volumes=volumes
+            )
+            if worker is not None:
+                await worker.stop()
             self._state.save(membership)
             member = await self._start_member(membership, ManagerStartup())
         await member.wait_connected("the backup was restored, but the manager is not ready")
         notes = filter(None, (*map(str, findings), addresses.explanation))
         return daemon.RestoreClusterResponse(node_id=membership.node_id, cluster_id=membership.cluster_id, notes=notes)
+
+    async def check_restore(self) -> None:
+        """Checks that a cluster may be restored on this node.
+
+        Raises:
+            FailedPrecondition: the node is a manager, or is a worker and one of its managers answers.
+        """
+        member = self._member
+        if member is None or member.is_manager:
+            self._require_no_cluster(CANNOT_RESTORE)
+            return
+        addresses = member.membership.managers
+        answers = await asyncio.gather(*(is_answering(parse_address(address)) for address in addresses))
+        if answering := ", ".join(compress(addresses, answers)):
+            why = f"this node is a worker, and its manager at {answering} still answers"
+            advice = "switch that host off first; if it has only lost its quorum, run there: orch cluster recover"
+            raise FailedPrecondition(CANNOT_RESTORE, why, advice)
 
     def shut_down(self, *, remove_everything: bool) -> None:
         """Asks the daemon to exit. With `remove_everything`, it first stops all tasks and deletes the runtime state."""

@@ -204,6 +204,18 @@ class Daemon:
         with rpc_errors("recover the cluster"), self._waiting_for("the manager to start"):
             return await self._connection.daemon.RecoverCluster(request, timeout=None)
 
+    async def check_restore(self) -> None:
+        """Checks that `restore` and `restore_from` may run on this node.
+
+        They may on a node without a cluster, and on a worker whose managers do not answer. Make sure that those
+        managers are switched off, or there will be two clusters. The worker keeps its tasks and its volumes.
+
+        Raises:
+            FailedPrecondition: the node is a manager, or one of its managers answers.
+        """
+        with rpc_errors("restore the cluster"):
+            await self._connection.daemon.CheckRestore(daemon.CheckRestoreRequest())
+
     async def restore(
         self,
         file: BinaryIO,
@@ -220,7 +232,7 @@ class Daemon:
 
         Raises:
             InvalidArgument: the file is not a complete backup.
-            FailedPrecondition: the node is in a cluster already, or etcd cannot be used.
+            FailedPrecondition: `check_restore` fails, or etcd cannot be used.
         """
 
         async def requests() -> AsyncIterator[daemon.RestoreClusterRequest]:
@@ -249,8 +261,8 @@ class Daemon:
         addresses and `datastore` have the same meaning as in `init`.
 
         Unless `keep_nodes` is set, the old nodes are removed from the cluster, and their volumes count as lost until
-        `Volumes.restore` restores them. If this node already belongs to that cluster, the call only loads the missing
-        images.
+        `Volumes.restore` restores them. A surviving worker removes only the old managers. If this node is already a
+        manager of that cluster, the call only loads the missing images.
 
         Yields:
             Progress reports. The last report is the result.

@@ -375,6 +375,7 @@ _ROWS: Final = (
     _write("Daemon/LeaveCluster", Callers.ADMINS, "leave the cluster", _HERE),
     _write("Daemon/UnlockCluster", Callers.ADMINS, "unlock this manager", _HERE),
     _write("Daemon/RecoverCluster", Callers.ADMINS, "recover the cluster", _HERE),
+    _read("Daemon/CheckRestore", Callers.LOCAL, "check that this node can restore the cluster", _HERE),
     _write("Daemon/RestoreCluster", Callers.LOCAL, "restore the cluster from a backup", _HERE),
     _write("Daemon/RestoreFromTarget", Callers.LOCAL, "restore the cluster from a backup target", _HERE),
     _write(

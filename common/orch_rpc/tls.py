@@ -239,6 +239,15 @@ async def _ask_for_root(address: Address, presented_pem: str, root_digest: str) 
     return bytes(response.certificate_pem)
 
 
+async def is_answering(address: Address) -> bool:
+    """Returns whether a TLS server answers at an address. This needs no valid certificate on either side."""
+    try:
+        await asyncio.to_thread(_server_certificate, address, f"cannot reach {address}")
+    except Unavailable:
+        return False
+    return True
+
+
 def _server_certificate(address: Address, what: str) -> str:
     """Returns the certificate that a server presents, in PEM format, without verifying it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -16,7 +16,7 @@ from pathlib import Path
 from orch_consensus.datastore import Member
 from orch_consensus.errors import ConsensusError, ExternalDatastoreError
 from orch_manager import datastores
-from orch_manager.restore import restore, write
+from orch_manager.restore import Survivor, restore, write
 from orch_manager.state.autolock import current_key, format_key
 from orch_model.datastore import InvalidDatastore
 from orch_proto.backups_pb2 import BackupTarget
@@ -38,8 +38,12 @@ async def _init(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str,
 
 async def _restore(arguments: argparse.Namespace, spec: DatastoreSpec) -> dict[str, str]:
     target = BackupTarget.FromString(arguments.target.read_bytes()) if arguments.target else None
+    survivor = None
+    if arguments.node_id:
+        survivor = Survivor(arguments.cluster_id, arguments.node_id, arguments.node_name, arguments.volume)
     with arguments.backup.open("rb") as stream:
-        restored = restore(read_backup(stream), now_unix_ms(), target=target, only_node=arguments.only_node)
+        backup = read_backup(stream)
+    restored = restore(backup, now_unix_ms(), target=target, only_node=arguments.only_node, survivor=survivor)
     await write(restored, arguments.state_dir, arguments.advertise_address, spec, overwrite=arguments.overwrite)
     IdentityStore(arguments.identity_dir).save(restored.identity)
     if key := current_key([restored.cluster]):
@@ -78,8 +82,10 @@ def main() -> None:
     parser.add_argument("--state-dir", type=Path, required=True, help="the manager's directory")
     parser.add_argument("--advertise-address", help="init, restore: address that other managers connect to")
     parser.add_argument("--overwrite", action="store_true", help="init, restore: replace a former state in etcd")
-    parser.add_argument("--node-id", help="init: ID of this node")
-    parser.add_argument("--cluster-id", help="init: ID of the new cluster")
+    parser.add_argument("--node-id", help="init: ID of this node; restore: the same, if it is a surviving worker")
+    parser.add_argument("--cluster-id", help="with --node-id: ID of the node's cluster")
+    parser.add_argument("--node-name", help="restore: name of the surviving worker")
+    parser.add_argument("--volume", action="append", default=[], help="restore: a volume of the surviving worker")
     parser.add_argument("--backup", type=Path, help="restore: the backup file")
     parser.add_argument("--target", type=Path, help="restore: a file with the BackupTarget that it came from")
     parser.add_argument("--only-node", default="", help="restore: name of a new node that replaces all others")

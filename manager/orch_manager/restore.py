@@ -1,14 +1,18 @@
 """Rebuilds a manager's state and identity from a backup, whichever datastore the backup came from.
 
-The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, services, secrets
-and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former managers
-become workers until they are promoted again. If all hosts were lost, one new node replaces all the old nodes.
+The restored cluster has one manager. The CA, services, secrets and all IDs are preserved. What happens to the old nodes
+depends on the host that restores the cluster:
+
+- A surviving worker becomes the manager under its own node ID. The old managers are removed, and the workers stay.
+- After the loss of all hosts, one new node replaces all the old nodes.
+- Otherwise, the host takes the node ID of the manager that created the backup. The other nodes stay as workers, and can
+  reconnect with their certificates.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,22 +21,26 @@ from orch_consensus.errors import StateUnsupported
 from orch_manager import datastores
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
+from orch_manager.releases.stops import as_started
 from orch_manager.state.autolock import current_key
+from orch_manager.state.task_states import COMPLETE, should_run
 from orch_manager.state.volumes.copies import DIVERGED, STALE
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import snapshot_writer
 from orch_manager.store.tables import State
 from orch_manager.upgrade.schema_migration import read_migrated
-from orch_manager.volumes.backups.restored_state import pause_backups, remove_nodes
+from orch_manager.volumes.backups.restored_state import keep_surviving_volumes, pause_backups, remove_nodes
+from orch_model.services.modes import is_job, is_standalone, is_stopped, slot_of
+from orch_model.services.revisions import is_stable
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Node, VolumeCopy
+from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_proto.types_pb2 import Meta
 from orch_rpc.backups import Backup
 from orch_rpc.certificates import new_key, new_request
-from orch_rpc.errors import InvalidArgument
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_rpc.identity import Identity
 
 
@@ -51,7 +59,25 @@ class Restored:
     term: int
 
 
-def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = None, only_node: str = "") -> Restored:
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """A worker that has outlived its cluster's managers, and restores the cluster with its tasks still running."""
+
+    cluster_id: str
+    node_id: str
+    name: str
+    #: The volumes for which the worker has data that was in use.
+    volumes: Sequence[str] = ()
+
+
+def restore(
+    backup: Backup,
+    now_unix_ms: int,
+    *,
+    target: BackupTarget | None = None,
+    only_node: str = "",
+    survivor: Survivor | None = None,
+) -> Restored:
     """Builds the cluster state and a new manager certificate from a backup, without writing anything.
 
     A backup of the previous feature release goes through the schema migration first.
@@ -61,10 +87,11 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
         now_unix_ms: the current time.
         target: the backup target that the backup came from, or None if it came from a file.
         only_node: the name of a new node that replaces all other nodes. Empty keeps the nodes.
+        survivor: the worker that becomes the manager, if this host is one. `only_node` is then ignored.
 
     Raises:
         InvalidArgument: the backup is unreadable, incomplete, too old or too new.
-        FailedPrecondition: the backup's cluster has no certificate authority.
+        FailedPrecondition: the backup's cluster has no certificate authority, or `survivor` does not belong to it.
     """
     try:
         migrated = read_migrated(backup.data, now_unix_ms)
@@ -81,18 +108,25 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
     cluster.ClearField("web_ui_sessions")  # Some of these sessions may have been ended since the backup.
     # The join tokens may have leaked, and been rotated, since the backup.
     rotate_tokens(cluster.root_ca, worker=True, manager=True)
-    for item in items:
-        if isinstance(item, VolumeCopy):
-            item.is_leased = False  # the original cluster may still renew the lease, or have lifted the fence
-        if isinstance(item, VolumeCopy) and item.state == STALE:
-            item.state = DIVERGED  # The volume may have moved back to this node since the backup.
     state = _state_of(items)
     pause_backups(state, cluster, target, now_unix_ms)
-    if only_node:
-        remove_nodes(state, cluster, backup.header.node_id)
-        node = _new_node(only_node, backup.header.index, now_unix_ms)
+    if survivor is not None:
+        _require_member(cluster, survivor)
+        node = state.get(Node, survivor.node_id) or _new_node(survivor.node_id, survivor.name, backup, now_unix_ms)
+        managers = [each for each in state.all(Node) if each.role == NodeRole.NODE_ROLE_MANAGER and each is not node]
+        remove_nodes(state, cluster, managers, backup.header.node_id)
+        keep_surviving_volumes(state, node.id, survivor.volumes)
+    elif only_node:
+        node = _new_node(IdSource().new(), only_node, backup, now_unix_ms)
+        remove_nodes(state, cluster, state.all(Node), backup.header.node_id)
     else:
         node = state.get(Node, backup.header.node_id) or Node(id=backup.header.node_id)
+    for copy in state.all(VolumeCopy):
+        copy.is_leased = False  # The original cluster may still renew the lease, or have lifted the fence.
+        if copy.state == STALE:
+            copy.state = DIVERGED  # The volume may have moved back to this node since the backup.
+    surviving_ids = {each.id for each in state.all(Node) if survivor is not None or each is not node}
+    _start_in_dependency_order(state, surviving_ids, now_unix_ms)
     key = new_key()
     for stored_node in state.all(Node):
         stored_node.ClearField("manager")
@@ -105,9 +139,42 @@ def restore(backup: Backup, now_unix_ms: int, *, target: BackupTarget | None = N
     return Restored([*others, node], cluster, node, identity, backup.header.index, backup.header.term)
 
 
-def _new_node(name: str, index: int, now_unix_ms: int) -> Node:
-    meta = Meta(version_index=index, created_at_unix_ms=now_unix_ms, updated_at_unix_ms=now_unix_ms)
-    node = Node(id=IdSource().new(), meta=meta)
+def _require_member(cluster: Cluster, survivor: Survivor) -> None:
+    """Refuses a worker that the backup's cluster does not trust, because its data may be older than the backups."""
+    what = "cannot restore the cluster"
+    advice = "run this on a new host, or leave first, which stops this node's tasks: orch cluster leave"
+    if cluster.id != survivor.cluster_id:
+        raise FailedPrecondition(what, "this node is in another cluster", advice)
+    if any(each.node_id == survivor.node_id for each in cluster.removed_nodes):
+        raise FailedPrecondition(what, "this node was removed from the cluster before the backup", advice)
+
+
+def _start_in_dependency_order(state: State, surviving_ids: Collection[str], now_unix_ms: int) -> None:
+    """Makes the services that have lost tasks start as after `orch stack start`, which follows `depends_on`.
+
+    Their lost tasks are deleted. Otherwise, those would be replaced at once, and would count as dependencies that are
+    up. A service in the middle of a rollout is left to that rollout.
+    """
+    services = state.all(Service)
+    ordered_stacks = {service.stack_id for service in services if service.spec.depends_on}
+    for service in services:
+        keeps_running = is_stable(service) and not (is_job(service) or is_standalone(service) or is_stopped(service))
+        if service.stack_id not in ordered_stacks or not keeps_running:
+            continue
+        tasks = state.find(Task, service_id=service.id)
+        # A one-shot task that has just completed must not run again.
+        live = [task for task in tasks if should_run(task) and task.status.state != COMPLETE]
+        lost_slots = set(map(slot_of, live)) - {slot_of(task) for task in live if task.node_id in surviving_ids}
+        for task in tasks:
+            if slot_of(task) in lost_slots:
+                state.remove(Task, task.id)
+        if lost_slots:
+            state.put(as_started(state, service, now_unix_ms))
+
+
+def _new_node(node_id: str, name: str, backup: Backup, now_unix_ms: int) -> Node:
+    meta = Meta(version_index=backup.header.index, created_at_unix_ms=now_unix_ms, updated_at_unix_ms=now_unix_ms)
+    node = Node(id=node_id, meta=meta)
     node.spec.annotations.name = node.description.hostname = name
     node.spec.availability = NODE_AVAILABILITY_ACTIVE
     return node

@@ -483,6 +483,36 @@ class RecoverClusterResponse(_message.Message):
 Global___RecoverClusterResponse: _TypeAlias = RecoverClusterResponse  # noqa: Y015
 
 @_typing.final
+class CheckRestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckRestoreRequest: _TypeAlias = CheckRestoreRequest  # noqa: Y015
+
+@_typing.final
+class CheckRestoreResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckRestoreResponse: _TypeAlias = CheckRestoreResponse  # noqa: Y015
+
+@_typing.final
 class RestoreClusterRequest(_message.Message):
     """The first message carries the options. Each message carries up to 1 MiB of the backup."""
 
@@ -566,7 +596,7 @@ class RestoreFromTargetRequest(_message.Message):
     recovery_key: _builtins.str
     keep_nodes: _builtins.bool
     """Keep the old cluster's nodes, as a restore from a file does. Otherwise the nodes are removed, and their volumes are
-    lost.
+    lost. A surviving worker ignores this: it always keeps the workers and removes the managers.
     """
     at_unix_ms: _builtins.int
     """Restore the last state that was saved up to this second. 0 means the newest."""

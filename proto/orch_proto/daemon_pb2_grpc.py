@@ -75,6 +75,11 @@ class DaemonStub:
                 request_serializer=orch__proto_dot_daemon__pb2.RecoverClusterRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_daemon__pb2.RecoverClusterResponse.FromString,
                 _registered_method=True)
+        self.CheckRestore = channel.unary_unary(
+                '/orch.v1.Daemon/CheckRestore',
+                request_serializer=orch__proto_dot_daemon__pb2.CheckRestoreRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_daemon__pb2.CheckRestoreResponse.FromString,
+                _registered_method=True)
         self.RestoreCluster = channel.stream_unary(
                 '/orch.v1.Daemon/RestoreCluster',
                 request_serializer=orch__proto_dot_daemon__pb2.RestoreClusterRequest.SerializeToString,
@@ -154,8 +159,15 @@ class DaemonServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckRestore(self, request, context):
+        """Fails unless this node can restore a cluster: it must be in none, or be a worker whose managers do not answer.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RestoreCluster(self, request_iterator, context):
-        """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster.
+        """Creates a single-manager cluster from a backup. Fails if CheckRestore would.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -225,6 +237,11 @@ def add_DaemonServicer_to_server(servicer, server):
                     servicer.RecoverCluster,
                     request_deserializer=orch__proto_dot_daemon__pb2.RecoverClusterRequest.FromString,
                     response_serializer=orch__proto_dot_daemon__pb2.RecoverClusterResponse.SerializeToString,
+            ),
+            'CheckRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckRestore,
+                    request_deserializer=orch__proto_dot_daemon__pb2.CheckRestoreRequest.FromString,
+                    response_serializer=orch__proto_dot_daemon__pb2.CheckRestoreResponse.SerializeToString,
             ),
             'RestoreCluster': grpc.stream_unary_rpc_method_handler(
                     servicer.RestoreCluster,
@@ -463,6 +480,33 @@ class Daemon:
             '/orch.v1.Daemon/RecoverCluster',
             orch__proto_dot_daemon__pb2.RecoverClusterRequest.SerializeToString,
             orch__proto_dot_daemon__pb2.RecoverClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Daemon/CheckRestore',
+            orch__proto_dot_daemon__pb2.CheckRestoreRequest.SerializeToString,
+            orch__proto_dot_daemon__pb2.CheckRestoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,8 +47,10 @@ class DaemonStub:
     """Recovers from a loss of quorum by making this manager the only one. It keeps its state, and the other managers must
     rejoin.
     """
+    CheckRestore: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.CheckRestoreRequest, _daemon_pb2.CheckRestoreResponse]
+    """Fails unless this node can restore a cluster: it must be in none, or be a worker whose managers do not answer."""
     RestoreCluster: _grpc.StreamUnaryMultiCallable[_daemon_pb2.RestoreClusterRequest, _daemon_pb2.RestoreClusterResponse]
-    """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
+    """Creates a single-manager cluster from a backup. Fails if CheckRestore would."""
     RestoreFromTarget: _grpc.UnaryStreamMultiCallable[_daemon_pb2.RestoreFromTargetRequest, _daemon_pb2.RestoreProgress]
     """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
     needs. If this node is already a manager of that cluster, the call only loads the missing images.
@@ -76,8 +78,10 @@ class DaemonAsyncStub(DaemonStub):
     """Recovers from a loss of quorum by making this manager the only one. It keeps its state, and the other managers must
     rejoin.
     """
+    CheckRestore: _aio.UnaryUnaryMultiCallable[_daemon_pb2.CheckRestoreRequest, _daemon_pb2.CheckRestoreResponse]  # type: ignore[assignment]
+    """Fails unless this node can restore a cluster: it must be in none, or be a worker whose managers do not answer."""
     RestoreCluster: _aio.StreamUnaryMultiCallable[_daemon_pb2.RestoreClusterRequest, _daemon_pb2.RestoreClusterResponse]  # type: ignore[assignment]
-    """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
+    """Creates a single-manager cluster from a backup. Fails if CheckRestore would."""
     RestoreFromTarget: _aio.UnaryStreamMultiCallable[_daemon_pb2.RestoreFromTargetRequest, _daemon_pb2.RestoreProgress]  # type: ignore[assignment]
     """Creates a single-manager cluster from the newest state at a backup target, after loading the images that the state
     needs. If this node is already a manager of that cluster, the call only loads the missing images.
@@ -152,12 +156,20 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def CheckRestore(
+        self,
+        request: _daemon_pb2.CheckRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.CheckRestoreResponse, _abc.Awaitable[_daemon_pb2.CheckRestoreResponse]]:
+        """Fails unless this node can restore a cluster: it must be in none, or be a worker whose managers do not answer."""
+
+    @_abc_1.abstractmethod
     def RestoreCluster(
         self,
         request_iterator: _MaybeAsyncIterator[_daemon_pb2.RestoreClusterRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.RestoreClusterResponse, _abc.Awaitable[_daemon_pb2.RestoreClusterResponse]]:
-        """Creates a single-manager cluster from a backup. Fails if the node is already in a cluster."""
+        """Creates a single-manager cluster from a backup. Fails if CheckRestore would."""
 
     @_abc_1.abstractmethod
     def RestoreFromTarget(

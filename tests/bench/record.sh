@@ -27,6 +27,7 @@ declare -A benchmarks=(
   [build]='build.py'
   [image-pull]='image_pull.py 3'
   [backup]='backup.py'
+  [cluster-restore]='cluster_restore.py'
   [standby]='standby.py --rounds 5 --period 15 --seconds 5'
   [standby-aged]='standby.py --rounds 5 --period 15 --seconds 5 --age 1000'
   [log-search]='log_search.py'

@@ -143,6 +143,8 @@ class ResticRepository:
             require_space(directory, 0)
 
         arguments = ["restore", _checked(backup_id), f"--target={restic.RESTORE_ROOT}"]
+        if await asyncio.to_thread(restic.version) >= (0, 15):
+            arguments.append("--sparse")
         await self._run(Command(arguments, destination=directory, on_io=follow))
 
     async def forget(self, backup_ids: Sequence[str]) -> None:

@@ -239,15 +239,21 @@ def _program(name: str, package: str) -> str:
     return os.path.realpath(path)
 
 
+def version() -> tuple[int, int]:
+    """Returns the major and minor version of restic. It blocks, and raises `RelayFailed` if restic is unusable."""
+    return _require_version(_program("restic", "restic"))
+
+
 @cache  # a refusal is not cached
-def _require_version(program: str) -> None:
-    """Refuses a restic that cannot read compressed repositories."""
+def _require_version(program: str) -> tuple[int, int]:
+    """Returns the version of restic, and refuses one that cannot read compressed repositories."""
     output = subprocess.run([program, "version"], capture_output=True, text=True, check=False, timeout=60).stdout
     found = re.match(r"restic (\d+)\.(\d+)", output)
     if found is None or (int(found[1]), int(found[2])) < (0, 14):
         why = f"{program} is not restic 0.14 or later"
         advice = "download a later one from https://restic.net, and install it on every node as /usr/local/bin/restic"
         raise RelayFailed("FAILED_PRECONDITION", why, advice)
+    return int(found[1]), int(found[2])
 
 
 def _launch(target: BackupTarget, repository: Repository, command: Command) -> launcher.Launch:

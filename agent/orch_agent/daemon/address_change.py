@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from orch_agent.daemon.addresses import AddressRequest
 from orch_agent.host.membership import NodeMembership
 from orch_kernel import KernelError
 from orch_network.host.features import addresses_by_link
@@ -63,7 +64,7 @@ def readdressed(membership: NodeMembership, advertise: str, listen: str, data_pa
     )
 
 
-def completed_request(request: SetAddressRequest, membership: NodeMembership) -> SetAddressRequest:
+def completed_request(request: AddressRequest, membership: NodeMembership) -> SetAddressRequest:
     """Fills in the addresses that a request leaves empty, from the node's current ones."""
     advertise = request.advertise_address or membership.advertise_address
     listen = parse_address(membership.listen_address)

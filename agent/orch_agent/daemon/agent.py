@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import grpc
@@ -400,6 +400,10 @@ class Agent:
             except (LinkLost, LinkRefused) as error:
                 notes.append(f"{link.name}: {error}")
         return notes
+
+    async def current_volumes(self) -> Sequence[str]:
+        """Returns the volumes for which this node has the data that is in use, as far as the node knows."""
+        return await asyncio.to_thread(self._stores.volumes.current_names)
 
     async def release_pool(self) -> list[str]:
         """Unmounts the loopback image that holds the node's btrfs volumes, without deleting them.

@@ -24,6 +24,7 @@ from orch_agent.local_control.scope import is_event_visible
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
+from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.version import VERSION
 from orch_rpc.addresses import parse_address
@@ -65,6 +66,9 @@ class NodeDaemon(Protocol):
     async def recover_cluster(self) -> daemon.RecoverClusterResponse:
         """Makes this node the cluster's only manager."""
 
+    async def check_restore(self) -> None:
+        """Checks that a cluster may be restored on this node."""
+
     async def restore_cluster(
         self, request: daemon.RestoreClusterRequest, backup: StateBackup
     ) -> daemon.RestoreClusterResponse:
@@ -80,6 +84,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
     def __init__(self, node: NodeDaemon, options: DaemonOptions) -> None:
         self._options = options
         self._node = node
+        self._restoring: asyncio.Task[daemon.RestoreClusterResponse] | None = None
 
     async def NodeInfo(self, request: daemon.NodeInfoRequest, context: _Context) -> daemon.NodeInfoResponse:  # noqa: N802, ARG002 -- gRPC's names
         """Returns this node's membership state, role and version, and optionally a summary of the host."""
@@ -144,19 +149,23 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         """Recovers a cluster that has lost quorum, by making this node its only manager."""
         return await self._node.recover_cluster()
 
+    async def CheckRestore(self, request: daemon.CheckRestoreRequest, context: _Context) -> daemon.CheckRestoreResponse:  # noqa: N802, ARG002
+        """Checks that a cluster may be restored on this node, without changing anything."""
+        await self._node.check_restore()
+        return daemon.CheckRestoreResponse()
+
     async def RestoreCluster(self, request_iterator: Any, context: _Context) -> daemon.RestoreClusterResponse:  # noqa: N802, ARG002
         """Restores a cluster from a streamed backup."""
-        with _secret_file() as path:
-            with path.open("wb") as backup:
-                first = await _receive(request_iterator, backup)
-            return await self._node.restore_cluster(first, StateBackup(path))
+        state = io.BytesIO()
+        first = await _receive(request_iterator, state)
+        return await self._restore(first, state.getvalue())
 
     async def RestoreFromTarget(  # noqa: N802
         self, request: daemon.RestoreFromTargetRequest, context: _Context
     ) -> AsyncIterator[daemon.RestoreProgress]:
         """Restores a cluster's images and state from a backup target, and streams the progress.
 
-        If this node already belongs to the backed-up cluster, only the missing images are restored.
+        If this node is already a manager of the backed-up cluster, only the missing images are restored.
         """
         del context
         reader = TargetReader(request, self._options)
@@ -164,6 +173,8 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         for warning in warnings:
             yield daemon.RestoreProgress(warning=warning)
         cluster_id = (await asyncio.to_thread(read_backup, io.BytesIO(state))).header.cluster_id
+        if self._restoring is not None:  # An interrupted command may have left its restore running.
+            await asyncio.wait([self._restoring])
         member = self._node.member
         if member is not None and member.membership.cluster_id != cluster_id:
             raise FailedPrecondition(CANNOT_RESTORE, "this node is in another cluster", "run this on a new host")
@@ -172,14 +183,33 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
                 yield report
         await asyncio.to_thread(reader.name_base_images, saved)
         result = daemon.RestoreClusterResponse(cluster_id=cluster_id)
-        if member is None:
-            with _secret_file(state) as file, _secret_file(request.target.SerializeToString()) as target:
-                backup = StateBackup(file, target, only_node="" if request.keep_nodes else self._node.hostname)
-                result = await self._node.restore_cluster(request.options, backup)
+        if member is None or not member.is_manager:
+            only_node = "" if request.keep_nodes else self._node.hostname
+            result = await self._restore(request.options, state, request.target, only_node)
             result.state_time_unix_ms = saved.time_unix_ms
         else:
             result.node_id = member.membership.node_id
         yield daemon.RestoreProgress(result=result)
+
+    async def _restore(
+        self,
+        request: daemon.RestoreClusterRequest,
+        state: bytes,
+        target: BackupTarget | None = None,
+        only_node: str = "",
+    ) -> daemon.RestoreClusterResponse:
+        """Restores a cluster's state, and goes on if the client disconnects.
+
+        An interruption could leave a surviving worker without its agent, or with a manager's certificate and no state.
+        """
+
+        async def restore() -> daemon.RestoreClusterResponse:
+            with _secret_file(state) as file, _secret_file((target or BackupTarget()).SerializeToString()) as settings:
+                backup = StateBackup(file, settings if target is not None else None, only_node)
+                return await self._node.restore_cluster(request, backup)
+
+        self._restoring = asyncio.create_task(restore(), name="cluster-restore")
+        return await asyncio.shield(self._restoring)
 
     async def HostFirewall(self, request: daemon.HostFirewallRequest, context: _Context) -> daemon.HostFirewallResponse:  # noqa: N802, ARG002
         """Lists what the host's firewall must let in, after opening or closing it as requested."""
@@ -203,7 +233,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
 
 
 @contextmanager
-def _secret_file(content: bytes = b"") -> Iterator[Path]:
+def _secret_file(content: bytes) -> Iterator[Path]:
     """Creates an in-memory file with `content`, and yields a /proc path through which a child process can open it.
 
     This is for data that contains keys, which must not be written to disk.

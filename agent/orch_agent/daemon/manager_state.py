@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 
 from orch_agent.daemon.addresses import NodeAddresses
 from orch_agent.daemon.manager_process import LOG_ADVICE, UNLOCK_KEY_FILE
+from orch_agent.daemon.options import DaemonOptions
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.processes import describe_exit
 from orch_kernel.interpreter import python_module
@@ -36,7 +38,7 @@ class StateBackup:
     #: A file with the serialised `BackupTarget` that the backup came from, if any.
     target: Path | None = None
     #: If set, the restored cluster has only one new node, with this name. If empty, the nodes are kept, and this node
-    #: becomes the manager that made the backup.
+    #: becomes the manager that made the backup. A surviving worker ignores this.
     only_node: str = ""
 
 
@@ -60,16 +62,23 @@ async def create_state(request: InitClusterRequest, state_dir: Path, membership:
 
 
 async def restore_state(
-    request: RestoreClusterRequest, backup: StateBackup, state_dir: Path, run_dir: Path, addresses: NodeAddresses
+    request: RestoreClusterRequest,
+    backup: StateBackup,
+    options: DaemonOptions,
+    addresses: NodeAddresses,
+    *,
+    worker: NodeMembership | None,
+    volumes: Sequence[str],
 ) -> NodeMembership:
     """Creates the state of a single-manager cluster from a backup, and issues this node's certificate.
 
     Args:
         request: names the datastore, if any.
         backup: what to restore.
-        state_dir: the state directory of this node, which must not be in a cluster.
-        run_dir: the tmpfs on which the manager finds the key of a locked cluster.
+        options: the daemon's options.
         addresses: this node's addresses.
+        worker: this node's membership, if it is a surviving worker. It then keeps its node ID.
+        volumes: the volumes for which that worker has current data.
 
     Returns:
         The node's membership.
@@ -77,11 +86,15 @@ async def restore_state(
     Raises:
         OrchError: the file is not a complete backup, or etcd cannot be used. The node is unchanged.
     """
+    state_dir = options.state_dir
     arguments: tuple[str, ...] = ("--backup", str(backup.file), "--identity-dir", str(state_dir))
-    arguments += ("--unlock-key-file", str(run_dir / UNLOCK_KEY_FILE))
+    arguments += ("--unlock-key-file", str(options.run_dir / UNLOCK_KEY_FILE))
     arguments += (f"--only-node={backup.only_node}",)
     if backup.target is not None:
         arguments += ("--target", str(backup.target))
+    if worker is not None:
+        arguments += ("--cluster-id", worker.cluster_id, "--node-id", worker.node_id, f"--node-name={options.hostname}")
+        arguments += tuple(f"--volume={name}" for name in volumes)
     restored = await _create("restore", request, state_dir, str(addresses.advertise), *arguments)
     return _with_client_certificate(addresses.membership(restored["node_id"], restored["cluster_id"]), request)
 

@@ -196,6 +196,11 @@ class VolumeStore:
             if not name.startswith(ANONYMOUS_PREFIX) and not self.is_empty(name):
                 write_file(self._directory(name) / _KEPT, b"")
 
+    def current_names(self) -> Sequence[str]:
+        """Returns the named volumes that have data, except those that are marked as stale or kept."""
+        named = (name for name in self.names() if not name.startswith(ANONYMOUS_PREFIX))
+        return [name for name in named if not (self.is_empty(name) or self.stale_below(name) or self.is_kept(name))]
+
     def stale_below(self, name: str) -> int:
         """Returns the generation below which this node's copy of a volume is stale, or 0 if it is not marked stale."""
         try:

@@ -99,7 +99,7 @@ class TransferDisplay:
             self.update(progress.counts, progress.node)
         elif error := progress.error:
             self.message(format_error(f"node {progress.node}: {error.what}", error.why, error.advice))
-        else:
+        elif progress.message:
             if not progress.node:
                 self._lines.pop("", None)  # A new message means that the step with the byte counts has ended.
             self.message(progress.message)

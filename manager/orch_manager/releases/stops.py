@@ -4,7 +4,8 @@ A stopped service accepts changes, but its rollout makes no progress, so no revi
 
 After the start, the service gets no task while one of its dependencies is still starting. This applies to the stable
 revision too, because a database migration may have been deployed in the meantime. If the dependency fails, the stable
-revision runs, as in any other failed release. Otherwise the new revision gets all slots at once.
+revision runs, as in any other failed release. Otherwise the new revision gets all slots at once. A cluster restore
+starts services in the same way.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from orch_manager.releases.revision_choice import is_paused_or_at_canaries, shar
 from orch_manager.releases.service_phases import only_needs_time
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
+from orch_manager.state.volumes.copies import local_volumes, lost_copies
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
+from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, unmet_reason
 from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_stopped
@@ -161,7 +164,7 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
         if is_stopped(other) or is_scheduled(other) or is_abandoned(other) or sidecar_target(other.spec.task):
             return False
         if not is_waiting(other):
-            return _is_working(reader, other) and only_needs_time(reader, other)
+            return _awaits_recovery(reader, other) or (_is_working(reader, other) and only_needs_time(reader, other))
         wait = pod_obstacle(reader, waiting_together(reader, other), find)
         if wait is None:
             return not other.reconcile_error
@@ -170,6 +173,18 @@ def _is_on_its_way(reader: StoreReader, other: Service, dependent: Service, find
             return False
         other, _ = found
     return False
+
+
+def _awaits_recovery(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service has no task up because a volume of it, or the whole cluster, is still being restored.
+
+    That takes an unknown time, in which a dependent service would use up its restarts.
+    """
+    live = list(filter(task_states.should_run, reader.find(Task, service_id=service.id)))
+    if not live or any(map(task_states.is_serving, live)):
+        return False
+    has_lost_volume = any(lost_copies(reader, volume) for task in live for volume in local_volumes(task))
+    return has_lost_volume or is_in_recovery_mode(cluster_of(reader))
 
 
 def _is_working(reader: StoreReader, service: Service) -> bool:

@@ -546,6 +546,9 @@ BACKUP_GROUP_VOLUMES: Final = _group.add(
 BACKUP_COMMANDS: Final = _group.add(
     "backup commands in progress", 16, "count", "limit", "a command keeps running after its client disconnects"
 )
+PARALLEL_RESTORES: Final = _group.add(
+    "volume groups that a cluster restore fetches at once", 4, "count", "limit", "each restic needs about 100 MB"
+)
 BACKUP_KEY_LENGTH: Final = _group.add(
     "minimum length of a recovery key that you choose",
     16,

@@ -19,14 +19,20 @@ from orch_manager.volumes.operations import planning, restores
 from orch_model.backups.repositories import repository_of
 from orch_model.events import describe_event
 from orch_proto.backups_pb2 import BackupRecord, BackupSettings, SavedBackup
-from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EventsRequest, RemoveRequest, VolumeTransfer
+from orch_proto.control_pb2 import (
+    EVENT_LEVEL_CHANGE,
+    EventsRequest,
+    RemoveRequest,
+    SetStackStoppedRequest,
+    VolumeTransfer,
+)
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
 from orch_proto.objects_pb2 import Volume
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
+from orch_proto.types_pb2 import DEPENDENCY_CONDITION_STARTED, MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from support.simulation.agents import Behaviour
 from support.simulation.backup_harness import Nodes
-from support.simulation.cluster import SimulatedCluster
+from support.simulation.cluster import SimulatedCluster, service
 from support.simulation.node_harness import DOWN_S
 from support.simulation.volume_harness import copies, database, deploy, places, simulated, tasks
 
@@ -132,6 +138,23 @@ async def test_lost_volumes_return_to_one_node_that_suits_their_tasks(cluster: S
     await restore(cluster, [saved("wal")], "wal")
     assert copies(cluster) == copies(cluster, "wal") == {"node1": (CURRENT, ["shop_db.1"])}
     assert places(cluster) == ["node1"]
+
+
+@simulated
+async def test_a_stack_that_is_started_waits_for_the_lost_volume_of_a_dependency(cluster: SimulatedCluster) -> None:
+    """The application would use up its restarts before the database is back."""
+    app = service("app", 1)
+    app.depends_on.add(service="shop_db", required=True, condition=DEPENDENCY_CONDITION_STARTED)
+    await deploy(cluster, database(), app)
+    await asyncio.sleep(60)
+    await cluster.manager.control.SetStackStopped(SetStackStoppedRequest(name="shop", stop=True), None)
+    await asyncio.sleep(5)
+    await lose_node2(cluster, is_removed=True)
+    await cluster.manager.control.SetStackStopped(SetStackStoppedRequest(name="shop"), None)
+    await asyncio.sleep(600)
+    assert not tasks(cluster, "app")
+    await restore(cluster, [saved()])
+    assert len(tasks(cluster, "app")) == 1
 
 
 @simulated

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
-from orch_manager.restore import restore, write
+from orch_manager.restore import Survivor, restore, write
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED, LOST, STALE
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
@@ -26,7 +26,7 @@ from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, open_storage
 from orch_rpc.backups import Backup, read_backup, write_part
 from orch_rpc.certificates import CertificateRole, is_issued_by, new_authority
-from orch_rpc.errors import InvalidArgument
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 NOW_MS = 1_790_000_000_000
 
@@ -155,6 +155,41 @@ def test_all_data_is_lost_with_all_nodes() -> None:
     assert sorted(copies) == [("data", LOST), ("new", LOST)]
     assert [item.description.hostname for item in restored.objects if isinstance(item, Node)] == ["spare"]
     assert {each.node_id for each in restored.cluster.removed_nodes} == {"one", "two"}
+
+
+def test_a_surviving_worker_keeps_its_data_and_the_other_workers() -> None:
+    """Only the managers' data is lost. A volume that came to the worker after the backup stays in use there."""
+    state = sample_state()
+    for name in ("survivor", "other"):
+        state.put(Node(id=name, role=NodeRole.NODE_ROLE_WORKER))
+    places = {"own": "survivor", "theirs": "other", "lost": "two", "moved": "two", "failed-over": "one"}
+    for volume, node_id in places.items():
+        state.put(VolumeCopy(id=f"{node_id}/{volume}", volume=volume, node_id=node_id, state=CURRENT))
+    state.put(VolumeCopy(id="survivor/failed-over", volume="failed-over", node_id="survivor", state=DIVERGED))
+    state.put(Volume(id="record", spec={"annotations": {"name": "new"}, "backup": {"cron": "@daily"}}))
+    survivor = Survivor("cluster1", "survivor", "name", ["own", "moved", "new", "failed-over"])
+    restored = restore(sample_backup(state), NOW_MS, survivor=survivor)
+    assert {item.id: item.state for item in restored.objects if isinstance(item, VolumeCopy)} == {
+        "survivor/own": CURRENT,
+        "other/theirs": CURRENT,
+        "two/lost": LOST,
+        "survivor/moved": CURRENT,
+        "survivor/new": CURRENT,
+        "one/failed-over": LOST,
+        "survivor/failed-over": DIVERGED,
+    }
+    roles = {item.id: item.role for item in restored.objects if isinstance(item, Node)}
+    assert roles == {"survivor": NodeRole.NODE_ROLE_MANAGER, "other": NodeRole.NODE_ROLE_WORKER}
+
+
+def test_a_worker_restores_only_a_cluster_that_has_not_removed_it() -> None:
+    """A worker that joined after the backup is unknown to it, and may restore it."""
+    state = sample_state()
+    state.all(Cluster)[0].removed_nodes.add(node_id="removed")
+    for survivor in (Survivor("cluster2", "late", "name"), Survivor("cluster1", "removed", "name")):
+        with pytest.raises(FailedPrecondition, match="new host"):
+            restore(sample_backup(state), NOW_MS, survivor=survivor)
+    assert restore(sample_backup(state), NOW_MS, survivor=Survivor("cluster1", "late", "name")).identity.name == "late"
 
 
 def test_a_restore_replaces_the_join_tokens() -> None:

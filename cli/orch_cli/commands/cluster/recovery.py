@@ -5,14 +5,17 @@ from __future__ import annotations
 import argparse
 import getpass
 import os
+import shlex
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import orch
 from orch_cli.archives import archive_output
 from orch_cli.commands.backup_target import add_target_options, has_target_options, read_recovery_key, read_target
-from orch_cli.commands.cluster.restored_data import DataRestore
+from orch_cli.commands.cluster.restore_checklist import remaining_steps
+from orch_cli.commands.cluster.restored_data import VolumeRestores, name_images
 from orch_cli.connection import connect, print_notice
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
@@ -24,9 +27,8 @@ from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_time
 from orch_cli.questions import add_yes_option, ask
 from orch_model.backups.recovery_mode import is_in_recovery_mode
-from orch_model.services.modes import is_stopped
-from orch_proto import defaults
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_proto.daemon_pb2 import NodeInfoResponse
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
@@ -38,23 +40,8 @@ _FORGOTTEN: Final = (
     "Nodes stop standalone containers that the cluster no longer knows, and keep their files in volumes named "
     "orphan-*: orch volume ls"
 )
-_AFTER_RESTORE: Final = f"""\
-Nodes that know this address reconnect automatically, unless the root CA was rotated after the backup.
-On each node that does not, and on new hosts, run the command from: orch cluster token worker
-Do not leave first: tasks keep running if a node rejoins within {defaults.RESTORED_NODE_GRACE_MS // 60_000} minutes.
-Remove the nodes that are gone, to replace their tasks now and free their names: orch node rm --force ID
-Former managers are workers until promoted. The join tokens are new.
-Nodes that were removed after the backup can connect again. Remove them again: orch node ls, orch node rm --force ID
-{_FORGOTTEN}
-Users who were removed after the backup are valid again. Remove them again: orch user ls, orch user rm
-Certificates that users got after the backup are not valid. Issue new ones: orch user create
-If the root CA was rotated after the backup, rotate it again when all nodes are back: orch cluster ca --rotate"""
-_AFTER_TOTAL_LOSS: Final = """\
-The old nodes are removed. To add hosts: orch node add, or orch cluster token worker
-Users who were removed after the backup are valid again. Check them: orch user ls"""
-_LOCKED: Final = """\
-After a restart, this manager needs the unlock key from the time of the backup. Save it now: orch cluster unlock-key"""
-_PAUSED: Final = "Backups and scheduled jobs are paused. Unless this is a rehearsal, run: orch backup resume"
+_RESTORE_RISK: Final = "this worker would replace its managers; if one of them still runs, there would be two clusters"
+_CANNOT_RESTORE: Final = "cannot restore the cluster"
 
 
 def _read_key(prompt: str) -> str:
@@ -124,10 +111,11 @@ def _configure_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a file from orch backup save")
     text = "restore from this backup target, including images and volumes; asks for the recovery key"
     parser.add_argument("--from", dest="target", metavar="TARGET", help=text)
-    text = "with --from: keep the old nodes and their volumes; use it if only the managers were lost"
+    text = "with --from, on a new host: keep the old nodes and their volumes, if only the managers were lost"
     parser.add_argument("--keep-nodes", action="store_true", help=text)
     text = "with --from: restore the state as of this time, such as 3h (ago); volumes still get their newest backup"
     parser.add_argument("--at", default="", metavar="TIME", help=text)
+    add_yes_option(parser, "a surviving worker replaces its managers, which must be switched off")
     add_target_options(parser)
     add_addresses(parser)
     add_datastore(parser)
@@ -147,27 +135,33 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         raise CliError("cannot restore", f"{arguments.file} cannot be read", advice)
     with arguments.file.open("rb") as stream:
         async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
+            await _confirm_takeover(daemon, await daemon.info(), arguments)
             response = await daemon.restore(stream, datastore=datastore(arguments), **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
-    print(*response.notes, _AFTER_RESTORE, sep="\n")
-    await _print_reminders(arguments)
+    for text in response.notes:
+        print(text)
+    async with connect(arguments) as cluster:
+        _print_steps(await remaining_steps(cluster, response.node_id, {}, has_lost_hosts=False))
     return EXIT_OK
 
 
-async def _print_reminders(arguments: argparse.Namespace) -> None:
-    """Prints what the administrator still has to do after a cluster restore.
+async def _confirm_takeover(daemon: orch.Daemon, node: NodeInfoResponse, arguments: argparse.Namespace) -> None:
+    """Lets a worker restore its cluster only if no manager answers, and the user says that they are switched off."""
+    if node.role != NODE_ROLE_WORKER:
+        return
+    await daemon.check_restore()
+    question = (
+        f"No manager answers at {', '.join(node.manager_addresses)}. If you restore the cluster, {_RESTORE_RISK}.\n"
+        "Are the old managers switched off?"
+    )
+    if not arguments.yes and not ask(question, _CANNOT_RESTORE, _RESTORE_RISK):
+        raise CliError("the cluster was not restored")
 
-    Depending on the restored state, that is to save the unlock key, start stopped services and resume backups.
-    """
-    async with connect(arguments) as client:
-        cluster = (await client.cluster.info()).cluster
-        stopped = sorted(each.spec.annotations.name for each in await client.services.list() if is_stopped(each))
-    if cluster.spec.autolock:
-        print(_LOCKED)
-    if stopped:
-        print(f"These services were stopped at the backup, and wait for orch stack start: {', '.join(stopped)}")
-    if is_in_recovery_mode(cluster):
-        print(_PAUSED, flush=True)
+
+def _print_steps(steps: Sequence[str]) -> None:
+    print("\nWhat remains to do:" if steps else "\nNothing remains to do.")
+    for number, step in enumerate(steps, start=1):
+        print(f"{number:3}. {escape_line(step)}", flush=True)
 
 
 async def _cluster_is_in_recovery_mode(arguments: argparse.Namespace) -> bool:
@@ -177,17 +171,15 @@ async def _cluster_is_in_recovery_mode(arguments: argparse.Namespace) -> bool:
 
 async def _restore_from_target(arguments: argparse.Namespace) -> int:
     node_id = await _restore_state(arguments)
+    command = shlex.join(["orch", *sys.argv[1:]])
+    note(f"If this is interrupted, continue with: {command}")
     async with connect(arguments) as cluster:
-        data = DataRestore(cluster, node_id)
-        await data.run(keeps_nodes=arguments.keep_nodes)
-    if data.failures or data.gaps:
-        print("\nNot restored:")
-        for line in (*data.failures, *data.gaps):
-            print(f"  {escape_line(line)}")
-    print(f"\n{_AFTER_RESTORE if arguments.keep_nodes else _AFTER_TOTAL_LOSS}")
-    await _print_reminders(arguments)
-    if data.failures:
-        advice = "remove the causes above, and repeat this command before you resume backups"
+        missing_images = await name_images(cluster)
+        failures = await VolumeRestores(cluster, node_id).run()
+        steps = await remaining_steps(cluster, node_id, failures, has_lost_hosts=not arguments.keep_nodes)
+    _print_steps([*missing_images, *steps])
+    if missing_images or failures:
+        advice = f"remove the causes above, and before you resume backups, run again: {command}"
         raise CliError("the restore is incomplete", "some volumes or images are still missing", advice)
     return EXIT_OK
 
@@ -198,18 +190,17 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
     If an earlier attempt has already restored the state on this node, that state is kept and only the images are
     restored.
     """
-    what = "cannot restore the cluster"
     at = parse_time(arguments.at)
     target = read_target(arguments.target, arguments)
     async with orch.connect_daemon(arguments.host, on_notice=print_notice) as daemon:
         node = await daemon.info()
-        is_continued = node.role == NODE_ROLE_MANAGER and await _cluster_is_in_recovery_mode(arguments)
-        if node.cluster_id and not is_continued:
+        if node.role == NODE_ROLE_MANAGER and not await _cluster_is_in_recovery_mode(arguments):
             advice = "run this on a new host; to bring back one volume, use orch volume restore"
-            raise CliError(what, f"this node is already in cluster {node.cluster_id}", advice)
+            raise CliError(_CANNOT_RESTORE, f"this node is already in cluster {node.cluster_id}", advice)
+        await _confirm_takeover(daemon, node, arguments)
         key = read_recovery_key(arguments) or _read_key("Recovery key: ").strip()
         if not key:
-            raise UsageError(what, "no recovery key was given", "enter it at the prompt, or use --key-file")
+            raise UsageError(_CANNOT_RESTORE, "no recovery key was given", "enter it at the prompt, or use --key-file")
         reports = daemon.restore_from(
             target, key, at=at, keep_nodes=arguments.keep_nodes, datastore=datastore(arguments), **addresses(arguments)
         )
@@ -222,7 +213,7 @@ async def _restore_state(arguments: argparse.Namespace) -> str:
                 elif report.HasField("transfer"):
                     show(orch.TransferProgress(counts=report.transfer))
     result = report.result
-    if is_continued:
+    if not result.state_time_unix_ms:
         if at:
             warn("this host keeps the state that it has already restored; for another, use --at on a new host")
         print(f"Continuing the restore of cluster {result.cluster_id}.", flush=True)

@@ -1,149 +1,149 @@
-"""The second half of ``orch cluster restore --from``, which runs once the cluster state is restored.
+"""The second half of ``orch cluster restore --from``, which restores the volumes once the cluster state is back.
 
-It restores the volumes from their backups and reports the data that remains missing. It is idempotent, because it acts
-only on what the cluster still lacks.
+It is idempotent, because it acts only on what the cluster still lacks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 import orch
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size, format_time
 from orch_model.access.image_scope import ImageScope
+from orch_model.backups.repositories import volume_of
 from orch_model.images.image_mounts import all_images
-from orch_model.services.constraints import constraints_of, unmet_reason
-from orch_model.services.modes import is_global, is_standalone
-from orch_model.volumes.drivers import stores_data_on_node
 from orch_model.volumes.policies import slot_patterns
-from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Node, Service
-from orch_proto.types_pb2 import MOUNT_TYPE_BIND, VOLUME_COPY_STATE_CURRENT, VOLUME_COPY_STATE_LOST
+from orch_proto import defaults
+from orch_proto.node_pb2 import LocalVolume, TransferredVolume
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_CURRENT, VOLUME_COPY_STATE_LOST
+from orch_support.cancellation import first_error_group
 
 
-class DataRestore:
-    """Completes a cluster restore by restoring volumes and image tags, and lists what is still missing.
+async def absent_volumes(cluster: orch.Client, node_id: str) -> dict[str, LocalVolume]:
+    """Returns the volumes whose data is missing after a cluster restore on the node `node_id`, by name.
 
+    These are the volumes whose node was removed, and the volumes of the old manager that this host has replaced.
+    """
+    absent = {}
+    for volume in await cluster.volumes.list():
+        is_own = volume.node_id == node_id and volume.state == VOLUME_COPY_STATE_CURRENT
+        if volume.state == VOLUME_COPY_STATE_LOST or (is_own and volume.is_missing):
+            absent[volume.name] = volume
+    return dict(sorted(absent.items()))
+
+
+async def name_images(cluster: orch.Client) -> list[str]:
+    """Tags the restored images with the names that services use for them, so that the next deploy finds them.
+
+    If several services use one name for different images, the most recently updated service wins.
+
+    Returns:
+        A message for each image that no node has.
+    """
+    failures = []
+    for service in sorted(await cluster.services.list(), key=lambda each: -each.meta.updated_at_unix_ms):
+        for source in all_images(service.spec.task.container):
+            name, image_id = source.image, source.image_digest
+            if not image_id.startswith("sha256:"):
+                continue
+            is_id = "@" in name or image_id.startswith((name, f"sha256:{name}"))
+            may_assign = not is_id and ImageScope(service.team).refusal(name) is None
+            if not await _has_image(cluster, image_id):
+                user = service.spec.annotations.name
+                failures.append(f"No node has the image {name} of {user}. Build or load it, and deploy again.")
+            elif may_assign and not await _has_image(cluster, name):
+                await cluster.images.tag(image_id, name)
+    return failures
+
+
+async def _has_image(cluster: orch.Client, reference: str) -> bool:
+    try:
+        return bool(await cluster.images.inspect(reference))
+    except orch.NotFound:
+        return False
+
+
+class VolumeRestores:
+    """Restores the absent volumes that have a backup policy, several at a time.
+
+    A volume with a standby on a surviving node is left alone, because the standby is usually newer than the backup.
     `node_id` is the node on which the restored manager runs.
     """
 
     def __init__(self, cluster: orch.Client, node_id: str) -> None:
         self._cluster = cluster
         self._node_id = node_id
-        #: One message for each volume or image that should have been restored, but was not.
-        self.failures: list[str] = []
-        #: One message for each thing that no backup contains, such as a bind mount or a volume without backups.
-        self.gaps: list[str] = []
+        self._restored: dict[str, TransferredVolume] = {}
+        self._failures: dict[str, str] = {}
 
-    async def run(self, *, keeps_nodes: bool) -> None:
-        """Restores the image tags and the missing volumes, and fills `failures` and `gaps`.
-
-        Each restored volume is printed. `keeps_nodes` means that the old hosts survived with their files, so services
-        and standalone containers are not checked for what was lost with those hosts.
-        """
-        services = await self._cluster.services.list()
-        await self._name_images(services)
-        await self._restore_volumes()
-        if keeps_nodes:
-            return
-        nodes = await self._cluster.nodes.list()
-        for service in services:
-            self.gaps += (f"service {service.spec.annotations.name}: {gap}" for gap in _gaps_of(service, nodes))
-        node_ids = {node.id for node in nodes}
-        containers = filter(is_standalone, await self._cluster.tasks.list(brief=True))
-        for name in sorted({task.service_name for task in containers if task.node_id not in node_ids}):
-            self.gaps.append(f"container {name}: its files were on its node; remove it, and run it again")
-
-    async def _name_images(self, services: Sequence[Service]) -> None:
-        """Tags the restored images with the names that services use for them, so the next deploy finds them.
-
-        If several services use one name for different images, the most recently updated service wins. An image that no
-        node has is added to `failures`.
-        """
-        for service in sorted(services, key=lambda each: -each.meta.updated_at_unix_ms):
-            for source in all_images(service.spec.task.container):
-                name, image_id = source.image, source.image_digest
-                if not image_id.startswith("sha256:"):
-                    continue
-                is_id = "@" in name or image_id.startswith((name, f"sha256:{name}"))
-                may_assign = not is_id and ImageScope(service.team).refusal(name) is None
-                if not await self._has_image(image_id):
-                    user = service.spec.annotations.name
-                    self.failures.append(f"image {name} of {user}: no node has it; build or load it, and deploy again")
-                elif may_assign and not await self._has_image(name):
-                    await self._cluster.images.tag(image_id, name)
-
-    async def _has_image(self, reference: str) -> bool:
-        try:
-            return bool(await self._cluster.images.inspect(reference))
-        except orch.NotFound:
-            return False
-
-    async def _restore_volumes(self) -> None:
+    async def run(self) -> dict[str, str]:
+        """Restores and prints the volumes. Returns why each of the others could not be restored, by name."""
         protected = (await self._cluster.volumes.backup_policies()).keys()
-        for name, volume in sorted((await self._absent_volumes()).items()):
-            if protected.isdisjoint((name, *slot_patterns(name))):
-                self.gaps.append(_without_backup(volume))
-                continue
-            try:
-                await self._restore_volume(volume)
-            except orch.OrchError as error:
-                self.failures.append(f"volume {name}: {'; '.join(filter(None, (error.why, error.advice))) or error}")
-
-    async def _absent_volumes(self) -> dict[str, LocalVolume]:
-        """Returns the volumes whose data is missing after the cluster restore, by name.
-
-        These are the volumes whose node was removed, and the volumes of the old manager that this host has replaced.
-        """
-        absent = {}
-        for volume in await self._cluster.volumes.list():
-            is_own = volume.node_id == self._node_id and volume.state == VOLUME_COPY_STATE_CURRENT
-            if volume.state == VOLUME_COPY_STATE_LOST or (is_own and volume.is_missing):
-                absent[volume.name] = volume
-        return absent
-
-    async def _restore_volume(self, volume: LocalVolume) -> None:
-        name = volume.name
-        absent = await self._absent_volumes()
-        if name not in absent:  # It was already restored together with another volume of its backup group.
-            return
-        backups = await self._cluster.backups.list(name)
-        if not backups:
-            if volume.last_backup_unix_ms:
-                raise orch.NotFound(f"cannot restore {name}", "its backups are missing from the target")
-            self.gaps.append(_without_backup(volume))
-            return
+        groups = {volume_of(record.id): record.last.group for record in await self._cluster.backups.records()}
+        absent = await absent_volumes(self._cluster, self._node_id)
         in_use = {each.name for each in await self._cluster.volumes.list()} - absent.keys()
-        if others := ", ".join(sorted(in_use.intersection(backups[-1].group))):
-            why = f"it was saved together with {others}, which has data again"
-            advice = f"to replace that too: orch volume restore {name}"
-            raise orch.FailedPrecondition(f"cannot restore {name}", why, advice)
+        wanted = []
+        for name, volume in absent.items():
+            if volume.standby_node or protected.isdisjoint((name, *slot_patterns(name))):
+                continue
+            if others := ", ".join(sorted(in_use.intersection(groups.get(name, ())))):
+                why = f"it was saved together with {others}, which has data again"
+                self._failures[name] = f"{why}; to restore it anyway: orch volume restore {name}"
+            else:
+                wanted.append(volume)
+        slots = asyncio.Semaphore(defaults.PARALLEL_RESTORES)
         with transfer_display() as show:
-            restored = await self._cluster.volumes.restore(name, on_progress=show)
-        for each in restored:
+            async with first_error_group() as tasks:
+                for batch in related_volumes(wanted, groups):
+                    tasks.create_task(self._restore_in_turn(batch, slots, show), name="volume-restore")
+        for name, each in sorted(self._restored.items()):
             moment = format_time(each.backup_time_unix_ms)
-            print(f"Restored {each.name} as of {moment} on {each.target} ({format_size(each.size_bytes)}).", flush=True)
+            print(f"Restored {name} as of {moment} on {each.target} ({format_size(each.size_bytes)}).", flush=True)
             if each.kept_as:
                 print(f"The data that this host had under that name is now in the volume {each.kept_as}.")
+        return self._failures
+
+    async def _restore_in_turn(
+        self, volumes: Sequence[LocalVolume], slots: asyncio.Semaphore, show: Callable[[orch.TransferProgress], None]
+    ) -> None:
+        async with slots:
+            for volume in volumes:
+                if volume.name not in self._restored:  # It may have come back with another volume of its group.
+                    await self._restore(volume, show)
+
+    async def _restore(self, volume: LocalVolume, show: Callable[[orch.TransferProgress], None]) -> None:
+        def show_progress(progress: orch.TransferProgress) -> None:
+            # Each volume gets a line of its own for the byte counts. The messages would only repeat the results.
+            if progress.counts is not None:
+                show(replace(progress, node=volume.name))
+
+        show(orch.TransferProgress(f"Restoring {volume.name}"))
+        try:
+            restored = await self._cluster.volumes.restore(volume.name, on_progress=show_progress)
+            self._restored.update((each.name, each) for each in restored)
+        except orch.OrchError as error:
+            never_had_backup = isinstance(error, orch.NotFound) and not volume.last_backup_unix_ms
+            if not never_had_backup:
+                self._failures[volume.name] = "; ".join(filter(None, (error.why, error.advice))) or str(error)
+        show(orch.TransferProgress(node=volume.name, is_last=True))
 
 
-def _without_backup(volume: LocalVolume) -> str:
-    name = volume.name
-    if volume.last_backup_unix_ms:
-        moment = format_time(volume.last_backup_unix_ms)
-        return f"volume {name}: its backups ended at {moment}; to use the last one: orch volume restore {name}"
-    return (
-        f"volume {name}: it has no backup, and the tasks that mount it wait; to start them empty: orch volume rm {name}"
-    )
+def related_volumes(volumes: Iterable[LocalVolume], groups: Mapping[str, Sequence[str]]) -> list[list[LocalVolume]]:
+    """Splits volumes into batches that can be restored independently of each other.
 
-
-def _gaps_of(service: Service, nodes: Sequence[Node]) -> Iterator[str]:
-    task = service.spec.task
-    if reason := unmet_reason(constraints_of(task), nodes):
-        yield f"{reason}; add such a node, or change one with orch node update"
-    for mount in task.container.mounts:
-        if mount.type == MOUNT_TYPE_BIND and not mount.source.endswith(".sock"):
-            yield f"it mounts {mount.source} from its host, which no backup contains"
-        elif stores_data_on_node(mount) and (is_global(service) or task.placement.ignore_volume_location):
-            yield f"it does not wait for its volume {mount.source}, which starts empty"
+    Volumes share a batch if they were backed up together, or if one replica mounts them. The first volume of a batch
+    then decides the node for the others. `groups` has the volumes of each volume's last backup, by name.
+    """
+    batches: list[tuple[set[str], list[LocalVolume]]] = []
+    for volume in volumes:
+        links = {volume.name, *groups.get(volume.name, ()), *(f"replica {name}" for name in volume.replicas)}
+        members: list[LocalVolume] = []
+        for batch in [each for each in batches if not links.isdisjoint(each[0])]:
+            batches.remove(batch)
+            links |= batch[0]
+            members += batch[1]
+        batches.append((links, [*members, volume]))
+    return [members for _, members in batches]

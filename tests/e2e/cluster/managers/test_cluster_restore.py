@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from support.cluster.playground_driver import Playground, unique_subnet, wait_for
+from support.cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from support.cluster.shared_playgrounds import build_test_image, running_playground
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -62,16 +63,20 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
 
         first = playground.orch(*restore, stdin=key, node=3, ok=False)
         assert first.status == 1
-        for gap in ("volume shop_data:", "orch volume rm shop_cache", "/usr/share", "labels.disk", "container tool"):
+        for gap in ("shop_data was not restored", "orch volume rm shop_cache", "/usr/share", "labels.disk"):
             assert gap in first.stdout
+        assert "orch rm --force tool" in first.stdout
         assert "orch cluster unlock-key" in first.stdout
-        assert "orch stack start: stopped_web" in first.stdout
+        assert "orch stack start stopped" in first.stdout
         playground.orch("node", "update", "--label-add", "disk=fast", "node-3", node=3)
         second = playground.orch(*restore, stdin=key, node=3).stdout
         assert re.findall(r"Restored (\S+) as of", second) == ["shop_data", "shop_wal"]
         wait_for_files("shop_db", "kept\n", 3)
         playground.orch("volume", "rm", "shop_cache", node=3)
         wait_for(lambda: not playground.orch("exec", "shop_cache", "true", node=3, ok=False).status, "an empty start")
+        for command in ("rm --force tool", "stack start stopped", "service update --force shop_cache"):
+            assert f"orch {command}" in second
+            playground.orch(*command.split(), node=3)
         assert set(target.rglob("*")) == files
         playground.power_off(3)
 
@@ -82,6 +87,67 @@ def test_a_rehearsal_and_the_loss_of_the_manager(tmp_path: Path, busybox: str) -
         playground.orch(*join.split(), node=2)
         wait_for_files("shop_db", "kept\n", 4)
         wait_for_files("shop_cache", "kept\n", 4)
+
+
+SURVIVOR_STACK = """
+services:
+  db:
+    image: test:1
+    init: true
+    command: [sh, -c, 'echo tea >>/data/orders; exec httpd -f -h /data']
+    volumes: [data:/data]
+    healthcheck: {test: [CMD, wget, -qO-, "http://127.0.0.1/orders"], interval: 1s}
+    deploy: {placement: {constraints: [node.role == manager]}}
+  app:
+    image: test:1
+    init: true
+    command: [sh, -c, 'timeout 10 wget -qO- http://db/orders && exec sleep 9999']
+    depends_on: {db: {condition: service_healthy}}
+    restart: on-failure:1
+    deploy: {placement: {constraints: [node.role == manager]}}
+  blog:
+    image: test:1
+    init: true
+    volumes: [posts:/data]
+    deploy: {placement: {constraints: [node.hostname == node-2]}}
+volumes:
+  data: {x-orch: {backup: "@yearly"}}
+  posts: {x-orch: {backup: "@yearly"}}
+"""
+
+
+def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox: str) -> None:
+    """It keeps its task and its newer data. An application waits for its restored database, and so never fails.
+
+    The first restore is killed, and the command that it has printed finishes the job.
+    """
+    playground = Playground(f"survive-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
+    target, key = str(tmp_path / "target"), tmp_path / "key"
+    restore = ["-H", f"unix://{playground.node_layout(2).manager_socket}", "cluster", "restore"]
+    restore += ["--from", target, "--key-file", str(key)]
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        key.write_text(playground.orch("backup", "target", "set", target).stdout)
+        playground.deploy("shop", SURVIVOR_STACK, limit_s=120)
+        playground.orch("backup", "run", limit_s=120)
+        playground.orch("exec", "shop_blog", "touch", "/data/newer", "/same-container")
+        assert "still answers" in playground.orch(*restore, "--yes", ok=False).stderr
+        playground.power_off(1)
+        assert "add --yes" in playground.orch(*restore, ok=False).stderr
+
+        with subprocess.Popen([ORCH, *restore, "--yes"], stderr=subprocess.PIPE, text=True) as killed:
+            assert killed.stderr is not None
+            command = next(line for line in killed.stderr if "continue with" in line).partition("with: orch ")[2]
+            next(line for line in killed.stderr if "Restoring shop_data" in line)
+            killed.kill()
+        output = playground.orch(*command.split(), limit_s=120).stdout
+        assert re.findall(r"\d\. .*: orch (.*)", output) == ["backup resume --force"]
+        wait_for(lambda: not playground.orch("exec", "shop_app", "pidof", "sleep", node=2, ok=False).status, "app", 60)
+        assert len(playground.tasks("shop_app")) == 1
+        assert playground.orch("exec", "shop_db", "cat", "/data/orders", node=2).stdout == "tea\ntea\n"
+        playground.orch("exec", "shop_blog", "ls", "/data/newer", "/same-container", node=2)
+        playground.orch("backup", "resume", "--force", node=2)
+        wait_for(lambda: "All is well" in playground.orch("status", node=2, ok=False).stdout, "a sound cluster", 60)
 
 
 def test_a_restored_cluster_can_build_again(tmp_path: Path, busybox: str) -> None:

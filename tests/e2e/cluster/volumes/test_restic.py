@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from orch_agent.backups import restic
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.restoring import restore_volume
 from orch_agent.errors import RelayFailed
@@ -136,6 +137,19 @@ def test_a_volume_comes_back_without_its_privileges(target: BackupTarget, data: 
     report = asyncio.run(restore(target, saved.id, tmp_path / "restored"))
     assert described(tmp_path / "restored") == expected
     assert "device" in report.warnings[0]
+
+
+@pytest.mark.slow
+@both_versions
+def test_a_sparse_file_stays_sparse(target: BackupTarget, data: Path, tmp_path: Path) -> None:
+    """Restic 0.14 cannot do that, and must not be given the option."""
+    size_bytes = 16 << 20
+    with (data / "sparse").open("wb") as file:
+        file.truncate(size_bytes)
+    asyncio.run(restore(target, asyncio.run(save(target, data)).id, tmp_path / "restored"))
+    status = (tmp_path / "restored/sparse").stat()
+    assert status.st_size == size_bytes
+    assert (status.st_blocks * 512 < size_bytes // 2) == (restic.version() >= (0, 15))
 
 
 @pytest.mark.slow
