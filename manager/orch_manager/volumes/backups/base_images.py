@@ -1,4 +1,4 @@
-"""Finds the images that no registry has, and that are needed to build those of services again."""
+"""Finds the local base images that must be backed up, so that a restored cluster can rebuild its images."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from orch_model.builds.order import recorded_bases
 from orch_proto.node_pb2 import ImageListCall, NodeCall
 from orch_proto.objects_pb2 import Node
 
-#: What `SavedBackup.base_images` can hold.
+#: The format of an entry in `SavedBackup.base_images`.
 _ENTRY: Final = re.compile(r"[\w.:/-]{1,512}@sha256:[0-9a-f]{64}", re.ASCII)
-#: Of all entries. A team chooses their names, and one message must hold those of all saved states.
+#: The total size of the entries. Teams choose the names, and the entries of all saved states must fit in one message.
 _BYTES_MAX: Final = 50_000
 
 
 async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[str, str]:
-    """Returns the IDs of the bases of `local_images`, and of their bases, by name.
+    """Returns the base images of the given local images, and their bases in turn, as {name: image ID}.
 
-    Anyone can write a label, so it supplies only the name. The nodes that are trusted for that name supply the ID.
+    `images` maps image IDs to names. An image's labels say which bases it was built from. Because anyone can write a
+    label, only the base's name is taken from it, and the ID comes from the nodes that are trusted for that name.
     """
     if not images:
         return {}
@@ -38,7 +39,7 @@ async def base_images(calls: NodeCallClient, images: Mapping[str, str]) -> dict[
     bases: dict[str, str] = {}
     room_bytes = _BYTES_MAX
     derived = list(images.items())
-    for image_id, image_name in derived:  # the list grows
+    for image_id, image_name in derived:  # The list grows, because a base can have bases too.
         for name in sorted(recorded_bases(image_name, labels.get(image_id, ())) & nodes_by_image.keys()):
             base_id = await local_base(calls, nodes_by_image.pop(name), name)
             entry = f"{name}@{base_id}"

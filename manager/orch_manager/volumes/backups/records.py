@@ -1,4 +1,7 @@
-"""Reads and writes the `BackupRecord` of each repository."""
+"""Reads and writes the `BackupRecord` of each repository, which has its last backup, next backup and any failure.
+
+Schedules, the status and metrics use these records, so that they need not contact the backup target.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 def record_of(reader: StoreReader, repository: str) -> BackupRecord:
-    """Returns an editable record, which is new if none is stored."""
+    """Returns an editable copy of a repository's record, or a new record if none is stored."""
     return copy_of(reader.get(BackupRecord, repository) or BackupRecord(id=repository))
 
 
@@ -35,12 +38,16 @@ def put(transaction: Transaction, record: BackupRecord) -> None:
 
 
 def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str]) -> None:
-    """Forgets deleted copies. Where that ends a volume, it sets its backups apart from those of a later namesake."""
+    """Deletes the records of a node's removed volume copies.
+
+    If that was a volume's last copy, the time is stored in its backup record. The earlier backups are then never
+    forgotten, and do not count as backups of a later volume with the same name.
+    """
     for volume in volumes:
         copy = copy_on(transaction, volume, node_id)
         forget(transaction, node_id, [volume])
         record = record_of(transaction, repository_of(volume))
-        # The record stays for good, so a node must not get one for each name that it claims and withdraws.
+        # Such a record is permanent, so a compromised node must not be able to create them by inventing volumes.
         may_have_backups = record.HasField("last") or (copy is not None and not copy.is_unconfirmed)
         if may_have_backups and transaction.get(BackupRecord, record.id) and not volume_exists(transaction, volume):
             times_ms = (transaction.now_unix_ms, record.last.time_unix_ms, record.kept_until_unix_ms)
@@ -49,20 +56,23 @@ def record_removal(transaction: Transaction, node_id: str, volumes: Iterable[str
 
 
 def volume_exists(reader: StoreReader, volume: str) -> bool:
-    """Returns whether a volume has data in use, or has lost it."""
+    """Returns whether a volume has a current copy, or a lost copy that may still be restored."""
     return any(copy.state in (CURRENT, LOST) for copy in copies_of(reader, volume))
 
 
 def predates_removal(reader: StoreReader, backup: SavedBackup, now_ms: int) -> bool:
-    """Returns whether a backup is of a removed volume. A removal in the future was timed by a wrong clock."""
+    """Returns whether a backup was taken before its volume was removed.
+
+    A removal time in the future is ignored, because it comes from a wrong clock.
+    """
     return 0 < backup.time_unix_ms <= record_of(reader, backup.repository).kept_until_unix_ms <= now_ms
 
 
 def require_settings(reader: StoreReader, what: str) -> BackupSettings:
-    """Returns the target and its key.
+    """Returns the backup target and its recovery key.
 
     Raises:
-        FailedPrecondition: the cluster has none.
+        FailedPrecondition: the cluster has no backup target.
     """
     settings = settings_of(reader)
     if settings is None:
@@ -73,7 +83,7 @@ def require_settings(reader: StoreReader, what: str) -> BackupSettings:
 
 
 def writable_settings(reader: StoreReader, what: str) -> BackupSettings:
-    """Works like `require_settings`, but also fails while backups are paused."""
+    """Returns the backup target for writing. Like `require_settings`, but it also fails in recovery mode."""
     settings = require_settings(reader, what)
     if is_in_recovery_mode(cluster_of(reader)):
         advice = "if no other cluster writes to the target, an admin can run: orch backup resume"
@@ -82,10 +92,10 @@ def writable_settings(reader: StoreReader, what: str) -> BackupSettings:
 
 
 async def write(store: Store, what: str, settings: BackupSettings, change: Callable[[Transaction], None]) -> None:
-    """Records the outcome of a step.
+    """Applies `change` to the store, to record the outcome of a backup step that used `settings`.
 
     Raises:
-        OrchError: the write failed, or the step used a target that has been replaced since.
+        OrchError: the write failed, or the backup target has been replaced since the step began.
     """
 
     def checked(transaction: Transaction) -> None:
@@ -98,7 +108,7 @@ async def write(store: Store, what: str, settings: BackupSettings, change: Calla
 
 
 def policy_in_force(reader: StoreReader, record: BackupRecord) -> BackupPolicy | None:
-    """Returns the schedule that a repository follows now, if it has one."""
+    """Returns the backup policy that a repository follows now, or None if no backup is to be scheduled."""
     if settings_of(reader) is None or is_in_recovery_mode(cluster_of(reader)):
         return None
     if volume := volume_of(record.id):
@@ -122,7 +132,7 @@ def make_due(transaction: Transaction, repositories: Iterable[str]) -> None:
 
 
 def protected_volumes(reader: StoreReader) -> list[str]:
-    """Returns the volumes that have a policy and a copy on record, in any state."""
+    """Returns the volumes that have a backup policy and a recorded copy, whatever the state of that copy."""
     names = {copy.volume for copy in reader.all(VolumeCopy)}
     return sorted(name for name in names if policy_of(reader, name) is not None)
 
@@ -134,7 +144,7 @@ def outdated(reader: StoreReader, now_ms: int) -> list[str]:
 
 
 def replan(transaction: Transaction, repositories: Iterable[str]) -> None:
-    """Brings records in line with their policies, as many as fit into the write."""
+    """Updates the records of repositories to match their policies, as many as fit into the transaction."""
     for name in repositories:
         if not transaction.has_room():
             return
@@ -145,14 +155,17 @@ def replan(transaction: Transaction, repositories: Iterable[str]) -> None:
 
 
 def _planned(reader: StoreReader, repository: str, now_ms: int) -> BackupRecord | None:
-    """Returns what a record should be. That of a removed volume stays, because its backups do."""
+    """Returns the record that a repository should have, or None if it needs none.
+
+    A removed volume keeps its record, because its backups stay at the target.
+    """
     record = record_of(reader, repository)
     policy = policy_in_force(reader, record)
     volume = volume_of(repository)
     if volume and policy is not None and record.last.team != owner_by_name(reader, Volume, volume):
-        record.ClearField("last")  # the new owner cannot restore it
+        record.ClearField("last")  # The backup belongs to an earlier owner of the name.
     if predates_removal(reader, record.last, now_ms) and volume_exists(reader, volume):
-        record.ClearField("last")  # the new volume has only the name in common with it
+        record.ClearField("last")  # The backup is of an earlier volume with the same name.
     has_backups = record.HasField("last") or record.kept_until_unix_ms
     if policy is None and not has_backups and not record.HasField("damage"):
         return None

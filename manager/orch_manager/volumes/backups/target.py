@@ -1,4 +1,8 @@
-"""Sets and removes the backup target, and ends the pause that protects another cluster's backups there."""
+"""Sets and removes the backup target, and resumes backups.
+
+A cluster that was restored, or that is given a target with another cluster's backups, is in recovery mode. It writes
+nothing to the target until an administrator resumes backups, because the other cluster may still be running.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ _NAMED: Final = 5
 
 
 class TargetChanges:
-    """The handler for changes to the target. Its methods raise `OrchError`, and then have changed nothing."""
+    """Changes the backup target, one request at a time. A request that raises `OrchError` has changed nothing."""
 
     def __init__(self, store: Store, steps: BackupSteps, clock: Clock) -> None:
         self._store = store
@@ -58,7 +62,7 @@ class TargetChanges:
         self._lock = asyncio.Lock()
 
     async def set(self, request: SetBackupTargetRequest) -> BackupTargetResponse:
-        """Tests and stores a target, or removes the present one."""
+        """Tests and stores the requested backup target, or removes the current target if the request has none."""
         async with self._lock:
             if request.HasField("target"):
                 return await self._set(request)
@@ -67,7 +71,10 @@ class TargetChanges:
             return BackupTargetResponse()
 
     async def resume(self, *, force: bool) -> bool:
-        """Ends the pause, and returns whether there was one."""
+        """Ends recovery mode, and returns whether the cluster was in it.
+
+        Unless `force` is set, this is refused while another cluster may still be using the target.
+        """
         async with self._lock:
             since_ms = cluster_of(self._store).recovery_mode_since_unix_ms
             settings = settings_of(self._store)
@@ -104,7 +111,7 @@ class TargetChanges:
             await _on_each(others, partial(self._test_access, settings))
         if states is None:
             await self._steps.run(_SET, self._steps.own_node_id, backup_call(settings, BackupCall.STEP_CREATE, STATE))
-        elif not _will_be_paused(self._store, settings, states):  # otherwise `resume` tests that
+        elif not _will_be_paused(self._store, settings, states):  # `resume` tests writing later.
             await self._test_writing(_SET, settings)
         with translate_errors(_SET):
             await self._store.update(partial(_store_target, settings, states or []), reason="set the backup target")
@@ -131,7 +138,10 @@ class TargetChanges:
         await self._steps.run(what, self._steps.own_node_id, backup_call(settings, BackupCall.STEP_TEST_WRITING, STATE))
 
     async def _test_access(self, settings: BackupSettings, node_id: str) -> None:
-        """Checks that a node reaches the target. A worker must not get the key, so it tries a wrong one."""
+        """Checks that a node can reach the target.
+
+        A worker must not get the recovery key, so it is sent a random key. A "wrong key" error then counts as success.
+        """
         without_key = BackupSettings(target=settings.target, recovery_key=secrets.token_hex())
         try:
             await self._steps.run(_SET, node_id, backup_call(without_key, BackupCall.STEP_LIST, STATE))
@@ -140,7 +150,7 @@ class TargetChanges:
                 raise
 
     async def _test_directory(self, settings: BackupSettings, others: Sequence[str]) -> None:
-        """Checks that the other nodes can write to a file that this manager's node has just created."""
+        """Checks that a directory is shared, by creating a file there that each of the other nodes must find."""
         own_id = self._steps.own_node_id
         call = partial(BackupCall, target=settings.target, marker=secrets.token_hex(8))
 
@@ -158,12 +168,15 @@ class TargetChanges:
         try:
             await _on_each(others, find)
         finally:
-            with suppress(StepFailed):  # an empty file does no harm
+            with suppress(StepFailed):  # A leftover marker does no harm.
                 await self._steps.run(_SET, own_id, call(step=BackupCall.STEP_REMOVE_MARKER))
 
 
 def _require_unused(states: Sequence[SavedBackup], paused_since_ms: int, now_ms: int) -> None:
-    """Refuses a target until its other cluster has missed a backup. Nothing else shows that it is gone."""
+    """Refuses to resume backups while another cluster may still be writing to the target.
+
+    A running cluster backs up its state hourly, so a missed backup is the only sign that it is gone.
+    """
     newest_ms = max((state.time_unix_ms for state in states), default=0)
     advice = "in a rehearsal, leave them paused; if the other cluster is gone for good, add --force"
     if newest_ms > paused_since_ms:
@@ -174,13 +187,16 @@ def _require_unused(states: Sequence[SavedBackup], paused_since_ms: int, now_ms:
 
 
 def _new_key(cluster: Cluster, url: str) -> str:
-    """Derives a key from a secret of the cluster, so that a repeated command opens what an interrupted one created."""
+    """Returns a recovery key for a new target.
+
+    The key is derived from the CA's key, so a repeated command can open the repository that an interrupted one created.
+    """
     digest = hmac.digest(cluster.root_ca.key_pem or secrets.token_bytes(), f"recovery key for {url}".encode(), "sha256")
     return "orch-recovery-" + base64.b32encode(digest[:20]).decode().lower()
 
 
 def _nodes_to_test(reader: StoreReader, own_node_id: str) -> tuple[list[str], list[str]]:
-    """Returns the IDs of the other nodes that can test a target, and warnings about the first few that cannot."""
+    """Returns the IDs of the other nodes that are up, and warnings about the first few that are down."""
     node_ids, warnings = [], []
     for node in sorted(reader.all(Node), key=name_of):
         try:
@@ -204,8 +220,8 @@ async def _on_each(node_ids: Sequence[str], test: Callable[[str], Awaitable[None
             group.create_task(work(), name="backup-target-test")
 
 
-def _is_continued(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
-    """Returns whether a target has this cluster's backups. They may have been copied to another address."""
+def _has_own_backups(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
+    """Returns whether a target has this cluster's own backups, which may have been copied to a new URL."""
     old = settings_of(reader)
     has_last_state = records.record_of(reader, STATE).last.id in {state.id for state in states}
     has_same_url = old is not None and old.target.url == settings.target.url
@@ -214,12 +230,12 @@ def _is_continued(reader: StoreReader, settings: BackupSettings, states: Sequenc
 
 def _will_be_paused(reader: StoreReader, settings: BackupSettings, states: Sequence[SavedBackup]) -> bool:
     is_paused = is_in_recovery_mode(cluster_of(reader))
-    return is_paused or (bool(states) and not _is_continued(reader, settings, states))
+    return is_paused or (bool(states) and not _has_own_backups(reader, settings, states))
 
 
 def _store_target(settings: BackupSettings, states: Sequence[SavedBackup], transaction: Transaction) -> None:
     old = settings_of(transaction)
-    is_continued = _is_continued(transaction, settings, states)
+    has_own_backups = _has_own_backups(transaction, settings, states)
     if old is None:
         transaction.create(settings)
     elif (old.target, old.recovery_key) != (settings.target, settings.recovery_key):
@@ -228,13 +244,13 @@ def _store_target(settings: BackupSettings, states: Sequence[SavedBackup], trans
         edited.recovery_key = settings.recovery_key
         transaction.update(edited)
     for stored in transaction.all(BackupRecord):
-        if not is_continued:
+        if not has_own_backups:
             transaction.delete(BackupRecord, stored.id)
-        elif stored.HasField("failure"):  # new credentials may be all that it needed
+        elif stored.HasField("failure"):  # Retry now, because new credentials may have fixed it.
             record = transaction.edit(BackupRecord, stored.id)
             record.due_at_unix_ms = transaction.now_unix_ms
             transaction.update(record)
-    if states and not is_continued:
+    if states and not has_own_backups:
         _set_pause(transaction, transaction.now_unix_ms)
 
 
@@ -246,7 +262,7 @@ def _remove(transaction: Transaction) -> None:
     if needing := sorted(with_copy or mounted.intersection(map(name_of, saved))):
         why = f"volumes are backed up to it, such as {', '.join(needing[:_NAMED])}"
         raise FailedPrecondition(_REMOVE, why, "deploy them without x-orch.backup, remove them, or set another target")
-    for volume in saved:  # a stack keeps the record of a volume that is gone
+    for volume in saved:  # A stack keeps its Volume object after the data was removed.
         edited = transaction.edit(Volume, volume.id)
         edited.spec.ClearField("backup")
         transaction.update(edited)
