@@ -261,6 +261,14 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("volume:RM", "Remove volumes and their data", aliases=("remove",)),
         },
     ),
+    "operation": CommandGroup(
+        "Follow and cancel moves, restores, failovers and backups",
+        {
+            "ls": Subcommand("operation:LS", "List running operations", aliases=("list",)),
+            "wait": Subcommand("operation:WAIT", "Show an operation's progress until it ends"),
+            "cancel": Subcommand("operation:CANCEL", "Cancel operations, and leave their volumes as they were"),
+        },
+    ),
     "backup": CommandGroup(
         "Manage backups of volumes and the cluster",
         {

@@ -28,8 +28,8 @@ SECTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "Deploy": ("deploy", "plan", "scale", "rollback", "down", "stack", "service", "rollout", "job"),
     "Inspect": ("status", "explain", "ls", "ps", "logs", "exec", "ui", "task", "route", "doctor", "system"),
     "Manage": (
-        "secret", "config", "volume", "backup", "network", "dns-zone", "image", "builder", "registry",
-        "user", "team", "notify",
+        "secret", "config", "volume", "backup", "operation", "network", "dns-zone", "image", "builder",
+        "registry", "user", "team", "notify",
     ),
 }  # fmt: skip
 

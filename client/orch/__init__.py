@@ -34,6 +34,7 @@ from orch._node_calls import NodeResult
 from orch._nodes import Nodes
 from orch._notifications import Notifications
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
+from orch._operations import Operations
 from orch._registries import Registries
 from orch._routes import RouteReport, Routes
 from orch._secrets_configs import Configs, DataObjects, Secrets
@@ -72,6 +73,7 @@ from orch_rpc.errors import (
     OutOfDate,
     PermissionDenied,
     ResourceExhausted,
+    SourceUnreadable,
     Unauthenticated,
     Unavailable,
     Unimplemented,
@@ -126,6 +128,7 @@ __all__ = [
     "NoticeHandler",
     "Notifications",
     "Objects",
+    "Operations",
     "OrchError",
     "OutOfDate",
     "Outcome",
@@ -151,6 +154,7 @@ __all__ = [
     "Services",
     "Severity",
     "Snapshot",
+    "SourceUnreadable",
     "StackFileError",
     "StackRemoval",
     "StackStateChange",

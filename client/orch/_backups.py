@@ -92,7 +92,7 @@ class Backups:
     ) -> builtins.list[SavedBackup]:
         """Runs backups immediately, waits for them to finish and returns the new backups.
 
-        Cancelling the call does not stop the backups.
+        Cancelling the call does not stop the backups; see `Operations`.
 
         Args:
             volumes: the names of the volumes to back up. The default is all of the caller's volumes that have a backup

@@ -27,6 +27,7 @@ from orch._jobs import Jobs
 from orch._networks import Networks
 from orch._nodes import Nodes
 from orch._notifications import Notifications
+from orch._operations import Operations
 from orch._registries import Registries
 from orch._routes import Routes
 from orch._secrets_configs import Configs, Secrets
@@ -59,8 +60,9 @@ class Client:
     """A connection to a cluster, with the permissions of one user. Use `connect` to get a client.
 
     The operations are grouped into one attribute, called a handle, for each kind of object: `stacks`, `services`,
-    `jobs`, `tasks`, `containers`, `nodes`, `networks`, `routes`, `volumes`, `backups`, `images`, `registries`,
-    `secrets`, `configs`, `notifications`, `teams`, `cluster` and `web_ui`. Several asyncio tasks may share a client.
+    `jobs`, `tasks`, `containers`, `nodes`, `networks`, `routes`, `volumes`, `backups`, `operations`, `images`,
+    `registries`, `secrets`, `configs`, `notifications`, `teams`, `cluster` and `web_ui`. Several asyncio tasks may
+    share a client.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -75,6 +77,7 @@ class Client:
         self.routes: Routes = Routes(connection)
         self.volumes: Volumes = Volumes(connection)
         self.backups: Backups = Backups(connection)
+        self.operations: Operations = Operations(connection)
         self.images: Images = Images(connection)
         self.registries: Registries = Registries(connection)
         self.teams: Teams = Teams(connection)

@@ -51,7 +51,10 @@ async def outputs(
         except (Unavailable, OutcomeUnknown) as error:
             if not has_begun:
                 raise
-            advice = "no data was lost, and stopped tasks start again automatically; repeat the command"
+            advice = (
+                "no data was lost, and stopped tasks start again automatically; "
+                "repeat the command, unless orch operation ls shows that it is still running"
+            )
             raise _Interrupted(f"the attempt to {action} was interrupted", error.why or error.what, advice) from error
         except Internal as error:
             if has_begun or _WRITE_FAILED not in str(error):

@@ -22,7 +22,7 @@ from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
 from orch_model.volumes.policies import misspelt_labels
 from orch_proto import node_pb2 as calls
 from orch_proto.backups_pb2 import BackupPolicy
-from orch_proto.control_pb2 import NodeResponse, RestorePlan, TransferVolumeRequest, VolumeTransfer
+from orch_proto.control_pb2 import NodeResponse, OperationPlan, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
@@ -256,13 +256,20 @@ class Volumes:
         return (await results(self._connection, start, f"import volume {name}", on_progress, archive))[0]
 
     async def move(
-        self, name: str, node: str, *, source: str = "", force: bool = False, on_progress: OnProgress = None
+        self,
+        name: str,
+        node: str,
+        *,
+        source: str = "",
+        force: bool = False,
+        confirmed: Sequence[str] = (),
+        on_progress: OnProgress = None,
     ) -> builtins.list[calls.TransferredVolume]:
         """Moves a volume to another node, together with the tasks that mount it.
 
         The call stops those tasks, copies the data, and waits until the tasks run on the new node. The old copy is
-        kept. If a change of leader interrupts the move, it is retried. If the move fails or is cancelled, the tasks
-        start again automatically.
+        kept. If a change of leader interrupts the move, it is retried. If the move fails, the tasks start again
+        automatically. Cancelling this call does not cancel the move; see `Operations`.
 
         Args:
             name: the volume's name. Any other volumes that its tasks mount are moved with it.
@@ -270,6 +277,7 @@ class Volumes:
             source: the node whose copy to move. Required if the volume has several copies.
             force: replace data that the volume already has on `node`. A stale copy is replaced even without `force`,
                 and a diverged or orphaned copy is never replaced.
+            confirmed: the volumes of a plan that you have seen. If given, no other volume may be changed.
             on_progress: called with each progress report.
 
         Returns:
@@ -282,14 +290,27 @@ class Volumes:
             Unavailable: a node is unreachable, or the move was interrupted.
         """
         start = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, source=source, target=node, force=force)
+        start.confirmed_volumes.extend(confirmed)
         return await results(self._connection, start, f"move volume {name}", on_progress)
 
+    async def plan_move(self, name: str, node: str, *, source: str = "", force: bool = False) -> OperationPlan:
+        """Previews `move` without changing anything, and returns what it would do."""
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=name, source=source, target=node, force=force)
+        return await self._plan(start, f"plan the move of volume {name}")
+
     async def restore(
-        self, name: str, *, at: int = 0, new_name: str = "", node: str = "", on_progress: OnProgress = None
+        self,
+        name: str,
+        *,
+        at: int = 0,
+        new_name: str = "",
+        node: str = "",
+        confirmed: Sequence[str] = (),
+        on_progress: OnProgress = None,
     ) -> builtins.list[calls.TransferredVolume]:
         """Restores a volume from a backup, and restarts the tasks that mount it.
 
-        The data that the backup replaces is kept.
+        The data that the backup replaces is kept. Cancelling this call does not cancel the restore; see `Operations`.
 
         Args:
             name: the volume's name. Volumes that were backed up together with it are restored too, from the same point
@@ -299,6 +320,7 @@ class Volumes:
             new_name: restore into a new volume with this name, and leave all existing volumes unchanged.
             node: where to put the data. The default is the volume's node if that is up, or else a node on which the
                 volume's tasks may run.
+            confirmed: the volumes of a plan that you have seen. If given, no other volume may be changed.
             on_progress: called with each progress report.
 
         Returns:
@@ -314,20 +336,26 @@ class Volumes:
         start = VolumeTransfer(
             kind=VolumeTransfer.KIND_RESTORE, name=name, target=node, at_unix_ms=at, new_name=new_name
         )
+        start.confirmed_volumes.extend(confirmed)
         return await results(self._connection, start, f"restore volume {name}", on_progress)
 
-    async def plan_restore(self, name: str, *, at: int = 0) -> RestorePlan:
+    async def plan_restore(self, name: str, *, at: int = 0, node: str = "") -> OperationPlan:
         """Previews `restore` without changing anything, and returns what it would do.
 
         The preview does not detect a damaged backup or a lack of disk space.
         """
-        start = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, at_unix_ms=at)
-        request = TransferVolumeRequest(start=start)
-        with rpc_errors(f"plan the restore of volume {name}"):
-            return await self._connection.control.PlanRestore(request, timeout=TARGET_TIMEOUT_S)
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, target=node, at_unix_ms=at)
+        return await self._plan(start, f"plan the restore of volume {name}")
 
     async def fail_over(
-        self, name: str, *, snapshot_id: str = "", force: bool = False, on_progress: OnProgress = None
+        self,
+        name: str,
+        *,
+        snapshot_id: str = "",
+        force: bool = False,
+        skip_move: bool = False,
+        confirmed: Sequence[str] = (),
+        on_progress: OnProgress = None,
     ) -> builtins.list[calls.TransferredVolume]:
         """Fails a volume over to its standby, the replica on another node, and moves the tasks that mount it there.
 
@@ -338,6 +366,8 @@ class Volumes:
             name: the volume's name. The other volumes in the same snapshot fail over with it.
             snapshot_id: accept the data loss only if the standby has this snapshot, from `plan_failover`.
             force: accept the data loss with whichever snapshot the standby has.
+            skip_move: use the snapshot even if the volume's node is reachable, as after `SourceUnreadable`.
+            confirmed: the volumes of a plan that you have seen. If given, no other volume may be changed.
             on_progress: called with each progress report.
 
         Returns:
@@ -347,19 +377,26 @@ class Volumes:
         Raises:
             NotFound: there is no such volume.
             FailedPrecondition: the volume has no standby on a node that is up, or the data loss was not accepted.
+            SourceUnreadable: the move has failed, because the volume's node cannot read the data.
             Unavailable: the failover was interrupted.
         """
         start = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name, snapshot_id=snapshot_id, force=force)
+        start.skip_move = skip_move
+        start.confirmed_volumes.extend(confirmed)
         return await results(self._connection, start, f"fail over volume {name}", on_progress)
 
-    async def plan_failover(self, name: str) -> RestorePlan:
+    async def plan_failover(self, name: str, *, skip_move: bool = False) -> OperationPlan:
         """Previews `fail_over` without changing anything, and returns what it would do.
 
         The plan has a ``snapshot_id`` if writes may be lost.
         """
-        request = TransferVolumeRequest(start=VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name))
-        with rpc_errors(f"plan the failover of volume {name}"):
-            return await self._connection.control.PlanRestore(request, timeout=TARGET_TIMEOUT_S)
+        start = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=name, skip_move=skip_move)
+        return await self._plan(start, f"plan the failover of volume {name}")
+
+    async def _plan(self, start: VolumeTransfer, action: str) -> OperationPlan:
+        with rpc_errors(action):
+            request = TransferVolumeRequest(start=start)
+            return await self._connection.control.PlanOperation(request, timeout=TARGET_TIMEOUT_S)
 
     async def _ask(self, call: calls.VolumeListCall, node: str) -> builtins.list[NodeResponse]:
         return await call_nodes(self._connection, NodeCall(volume_list=call), "list the volumes", node)
@@ -409,7 +446,7 @@ def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
 
 
 def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
-    if any(copy.is_locked for copy in copies):
+    if any(copy.is_locked or copy.activity for copy in copies):
         raise FailedPrecondition(what, "it is being moved or restored", "try again when that has finished")
     if tasks := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
         why = f"it is used by {first_few(tasks, _TASKS_SHOWN)}"

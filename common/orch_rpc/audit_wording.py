@@ -474,7 +474,7 @@ def plan_removal(request: control.RemoveRequest, find: Finder) -> AuditAction:
     return _planned(remove(request, find))
 
 
-def plan_restore(request: control.TransferVolumeRequest, find: Finder) -> AuditAction:
+def plan_operation(request: control.TransferVolumeRequest, find: Finder) -> AuditAction:
     """Describes a dry run of a volume transfer for the audit log, such as "plan to restore volume data"."""
     return _planned(transfer_volume(request, find))
 

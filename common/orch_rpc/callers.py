@@ -91,6 +91,11 @@ class Caller:
         return f"{self.kind} {self.id}".rstrip()
 
     @property
+    def author(self) -> str:
+        """The caller's name as it is recorded with the changes that the caller makes."""
+        return self.id or f"{self.kind}:{self.login}".removesuffix(":")
+
+    @property
     def is_node(self) -> bool:
         """Whether the caller is a manager or a worker."""
         return self.kind in (CallerKind.MANAGER, CallerKind.WORKER)

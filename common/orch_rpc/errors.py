@@ -145,6 +145,12 @@ class PolicyRefusal(FailedPrecondition):
     denial = Denial.POLICY
 
 
+class SourceUnreadable(FailedPrecondition):
+    """Raised when a move has failed because the volume's node cannot read it, and a standby could be used instead."""
+
+    code = StatusCode.DATA_LOSS
+
+
 class OutOfDate(OrchError):
     """Raised when an update was based on a version that is no longer the newest."""
 
@@ -194,6 +200,7 @@ _CLASSES: Final[tuple[type[OrchError], ...]] = (
     PermissionDenied,
     Unauthenticated,
     FailedPrecondition,
+    SourceUnreadable,
     OutOfDate,
     ResourceExhausted,
     OutcomeUnknown,

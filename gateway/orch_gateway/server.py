@@ -22,7 +22,6 @@ from orch_gateway.connections import ConnectionTable
 from orch_gateway.docker.app import add_docker_api
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
-from orch_gateway.web import restores
 from orch_gateway.web.app import WebUiServer
 from orch_gateway.web.certificate import WebUiCertificate
 from orch_gateway.web.origins import Origins
@@ -87,8 +86,6 @@ class GatewayServer:
         loop.add_reader(channel, self._receive, channel)
         while not self._stopping.is_set():
             unused_s = self._connections.sweep()
-            if restores.is_any_running():
-                unused_s = 0
             if unused_s >= idle_s and not self._connections.has_pending_input(channel):
                 break
             await wait_for_event(self._connections.in_use, idle_s - unused_s)

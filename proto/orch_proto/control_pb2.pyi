@@ -4226,6 +4226,8 @@ class VolumeTransfer(_message.Message):
     NEW_NAME_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     REPLACED_ARCHIVE_FIELD_NUMBER: _builtins.int
+    CONFIRMED_VOLUMES_FIELD_NUMBER: _builtins.int
+    SKIP_MOVE_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -4248,9 +4250,17 @@ class VolumeTransfer(_message.Message):
     """Export: the name of an existing archive that the new archive would overwrite. If it is set, the export of a copy
     that is out of use is refused, because the existing archive may be all that is left of other data.
     """
+    skip_move: _builtins.bool
+    """Failover: use the standby's snapshot even if the volume's node answers, because a move from that node has failed."""
     @_builtins.property
     def avoided(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Evacuate: nodes that must not get a volume, because they are drained too."""
+
+    @_builtins.property
+    def confirmed_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes of the plan that the user has seen. If set, the operation is refused if it would change any other, and
+        the plan's warnings are not repeated.
+        """
 
     def __init__(
         self,
@@ -4265,17 +4275,19 @@ class VolumeTransfer(_message.Message):
         new_name: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
         replaced_archive: _builtins.str = ...,
+        confirmed_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        skip_move: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "replaced_archive", b"replaced_archive", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "confirmed_volumes", b"confirmed_volumes", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "replaced_archive", b"replaced_archive", "skip_move", b"skip_move", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeTransfer: _TypeAlias = VolumeTransfer  # noqa: Y015
 
 @_typing.final
-class RestorePlan(_message.Message):
+class OperationPlan(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
@@ -4292,11 +4304,11 @@ class RestorePlan(_message.Message):
     """Failover: a text that says what would be lost, and why."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.TransferredVolume]:
-        """What the restore would report. The name in `kept_as` has the time of the plan instead of that of the restore."""
+        """What the operation would report. The name in `kept_as` has the time of the plan instead of that of the operation."""
 
     @_builtins.property
     def stopped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The services and containers whose tasks the restore would stop and start again."""
+        """The services and containers whose tasks the operation would stop and start again."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -4320,7 +4332,62 @@ class RestorePlan(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RestorePlan: _TypeAlias = RestorePlan  # noqa: Y015
+Global___OperationPlan: _TypeAlias = OperationPlan  # noqa: Y015
+
+@_typing.final
+class ListOperationsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOperationsRequest: _TypeAlias = ListOperationsRequest  # noqa: Y015
+
+@_typing.final
+class ListOperationsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Operation]: ...
+    def __init__(
+        self,
+        *,
+        operations: _abc.Iterable[_objects_pb2.Operation] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOperationsResponse: _TypeAlias = ListOperationsResponse  # noqa: Y015
+
+@_typing.final
+class OperationRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """An operation's ID, or a unique prefix of it."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OperationRequest: _TypeAlias = OperationRequest  # noqa: Y015
 
 @_typing.final
 class TransferVolumeRequest(_message.Message):

@@ -6,6 +6,7 @@ import warnings
 from orch_proto import backups_pb2 as orch__proto_dot_backups__pb2
 from orch_proto import control_pb2 as orch__proto_dot_control__pb2
 from orch_proto import node_pb2 as orch__proto_dot_node__pb2
+from orch_proto import objects_pb2 as orch__proto_dot_objects__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -316,10 +317,25 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
                 _registered_method=True)
-        self.PlanRestore = channel.unary_unary(
-                '/orch.v1.Control/PlanRestore',
+        self.PlanOperation = channel.unary_unary(
+                '/orch.v1.Control/PlanOperation',
                 request_serializer=orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
-                response_deserializer=orch__proto_dot_control__pb2.RestorePlan.FromString,
+                response_deserializer=orch__proto_dot_control__pb2.OperationPlan.FromString,
+                _registered_method=True)
+        self.ListOperations = channel.unary_unary(
+                '/orch.v1.Control/ListOperations',
+                request_serializer=orch__proto_dot_control__pb2.ListOperationsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ListOperationsResponse.FromString,
+                _registered_method=True)
+        self.FollowOperation = channel.unary_stream(
+                '/orch.v1.Control/FollowOperation',
+                request_serializer=orch__proto_dot_control__pb2.OperationRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_node__pb2.RelayOutput.FromString,
+                _registered_method=True)
+        self.CancelOperation = channel.unary_unary(
+                '/orch.v1.Control/CancelOperation',
+                request_serializer=orch__proto_dot_control__pb2.OperationRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_objects__pb2.Operation.FromString,
                 _registered_method=True)
 
 
@@ -702,16 +718,35 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferVolume(self, request_iterator, context):
-        """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
-        copy, the volume stays as it was.
+        """Exports or imports a volume, or starts and follows the Operation that moves, restores or fails over a volume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PlanRestore(self, request, context):
-        """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
-        space.
+    def PlanOperation(self, request, context):
+        """Returns what a move, restore or failover would do. It checks neither a backup's data nor the node's free space.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListOperations(self, request, context):
+        """Returns the running operations and the most recent finished ones, oldest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FollowOperation(self, request, context):
+        """Streams an operation's output from its beginning, and ends with its result or error.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelOperation(self, request, context):
+        """Cancels an operation, and returns its record. Its volumes stay as they were.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1000,10 +1035,25 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_control__pb2.TransferVolumeRequest.FromString,
                     response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
             ),
-            'PlanRestore': grpc.unary_unary_rpc_method_handler(
-                    servicer.PlanRestore,
+            'PlanOperation': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanOperation,
                     request_deserializer=orch__proto_dot_control__pb2.TransferVolumeRequest.FromString,
-                    response_serializer=orch__proto_dot_control__pb2.RestorePlan.SerializeToString,
+                    response_serializer=orch__proto_dot_control__pb2.OperationPlan.SerializeToString,
+            ),
+            'ListOperations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListOperations,
+                    request_deserializer=orch__proto_dot_control__pb2.ListOperationsRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ListOperationsResponse.SerializeToString,
+            ),
+            'FollowOperation': grpc.unary_stream_rpc_method_handler(
+                    servicer.FollowOperation,
+                    request_deserializer=orch__proto_dot_control__pb2.OperationRequest.FromString,
+                    response_serializer=orch__proto_dot_node__pb2.RelayOutput.SerializeToString,
+            ),
+            'CancelOperation': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelOperation,
+                    request_deserializer=orch__proto_dot_control__pb2.OperationRequest.FromString,
+                    response_serializer=orch__proto_dot_objects__pb2.Operation.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -2529,7 +2579,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def PlanRestore(request,
+    def PlanOperation(request,
             target,
             options=(),
             channel_credentials=None,
@@ -2542,9 +2592,90 @@ class Control:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/orch.v1.Control/PlanRestore',
+            '/orch.v1.Control/PlanOperation',
             orch__proto_dot_control__pb2.TransferVolumeRequest.SerializeToString,
-            orch__proto_dot_control__pb2.RestorePlan.FromString,
+            orch__proto_dot_control__pb2.OperationPlan.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListOperations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ListOperations',
+            orch__proto_dot_control__pb2.ListOperationsRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ListOperationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FollowOperation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Control/FollowOperation',
+            orch__proto_dot_control__pb2.OperationRequest.SerializeToString,
+            orch__proto_dot_node__pb2.RelayOutput.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelOperation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/CancelOperation',
+            orch__proto_dot_control__pb2.OperationRequest.SerializeToString,
+            orch__proto_dot_objects__pb2.Operation.FromString,
             options,
             channel_credentials,
             insecure,

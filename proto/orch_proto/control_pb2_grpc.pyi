@@ -12,6 +12,7 @@ from grpc import aio as _aio
 from orch_proto import backups_pb2 as _backups_pb2
 from orch_proto import control_pb2 as _control_pb2
 from orch_proto import node_pb2 as _node_pb2
+from orch_proto import objects_pb2 as _objects_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -146,13 +147,15 @@ class ControlStub:
     SendToNode: _grpc.StreamStreamMultiCallable[_control_pb2.SendToNodeRequest, _node_pb2.RelayOutput]
     """Relays an image operation, such as load, import or build, and its data to a node."""
     TransferVolume: _grpc.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]
-    """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
-    copy, the volume stays as it was.
-    """
-    PlanRestore: _grpc.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.RestorePlan]
-    """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
-    space.
-    """
+    """Exports or imports a volume, or starts and follows the Operation that moves, restores or fails over a volume."""
+    PlanOperation: _grpc.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.OperationPlan]
+    """Returns what a move, restore or failover would do. It checks neither a backup's data nor the node's free space."""
+    ListOperations: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListOperationsRequest, _control_pb2.ListOperationsResponse]
+    """Returns the running operations and the most recent finished ones, oldest first."""
+    FollowOperation: _grpc.UnaryStreamMultiCallable[_control_pb2.OperationRequest, _node_pb2.RelayOutput]
+    """Streams an operation's output from its beginning, and ends with its result or error."""
+    CancelOperation: _grpc.UnaryUnaryMultiCallable[_control_pb2.OperationRequest, _objects_pb2.Operation]
+    """Cancels an operation, and returns its record. Its volumes stay as they were."""
 
 @_typing.type_check_only
 class ControlAsyncStub(ControlStub):
@@ -266,13 +269,15 @@ class ControlAsyncStub(ControlStub):
     SendToNode: _aio.StreamStreamMultiCallable[_control_pb2.SendToNodeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
     """Relays an image operation, such as load, import or build, and its data to a node."""
     TransferVolume: _aio.StreamStreamMultiCallable[_control_pb2.TransferVolumeRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
-    """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
-    copy, the volume stays as it was.
-    """
-    PlanRestore: _aio.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.RestorePlan]  # type: ignore[assignment]
-    """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
-    space.
-    """
+    """Exports or imports a volume, or starts and follows the Operation that moves, restores or fails over a volume."""
+    PlanOperation: _aio.UnaryUnaryMultiCallable[_control_pb2.TransferVolumeRequest, _control_pb2.OperationPlan]  # type: ignore[assignment]
+    """Returns what a move, restore or failover would do. It checks neither a backup's data nor the node's free space."""
+    ListOperations: _aio.UnaryUnaryMultiCallable[_control_pb2.ListOperationsRequest, _control_pb2.ListOperationsResponse]  # type: ignore[assignment]
+    """Returns the running operations and the most recent finished ones, oldest first."""
+    FollowOperation: _aio.UnaryStreamMultiCallable[_control_pb2.OperationRequest, _node_pb2.RelayOutput]  # type: ignore[assignment]
+    """Streams an operation's output from its beginning, and ends with its result or error."""
+    CancelOperation: _aio.UnaryUnaryMultiCallable[_control_pb2.OperationRequest, _objects_pb2.Operation]  # type: ignore[assignment]
+    """Cancels an operation, and returns its record. Its volumes stay as they were."""
 
 class ControlServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -719,18 +724,38 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_control_pb2.TransferVolumeRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
-        """Exports, imports, moves, restores or fails over a volume. If the call is cancelled before the switch to the new
-        copy, the volume stays as it was.
-        """
+        """Exports or imports a volume, or starts and follows the Operation that moves, restores or fails over a volume."""
 
     @_abc_1.abstractmethod
-    def PlanRestore(
+    def PlanOperation(
         self,
         request: _control_pb2.TransferVolumeRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_control_pb2.RestorePlan, _abc.Awaitable[_control_pb2.RestorePlan]]:
-        """Performs a dry run of a volume's restore. It lists the backups, but checks neither their data nor the node's free
-        space.
-        """
+    ) -> _typing.Union[_control_pb2.OperationPlan, _abc.Awaitable[_control_pb2.OperationPlan]]:
+        """Returns what a move, restore or failover would do. It checks neither a backup's data nor the node's free space."""
+
+    @_abc_1.abstractmethod
+    def ListOperations(
+        self,
+        request: _control_pb2.ListOperationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListOperationsResponse, _abc.Awaitable[_control_pb2.ListOperationsResponse]]:
+        """Returns the running operations and the most recent finished ones, oldest first."""
+
+    @_abc_1.abstractmethod
+    def FollowOperation(
+        self,
+        request: _control_pb2.OperationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
+        """Streams an operation's output from its beginning, and ends with its result or error."""
+
+    @_abc_1.abstractmethod
+    def CancelOperation(
+        self,
+        request: _control_pb2.OperationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_objects_pb2.Operation, _abc.Awaitable[_objects_pb2.Operation]]:
+        """Cancels an operation, and returns its record. Its volumes stay as they were."""
 
 def add_ControlServicer_to_server(servicer: ControlServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

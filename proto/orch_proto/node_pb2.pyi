@@ -687,6 +687,7 @@ class LocalVolume(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     NEEDED_BY_FIELD_NUMBER: _builtins.int
     IS_LOCKED_FIELD_NUMBER: _builtins.int
+    ACTIVITY_FIELD_NUMBER: _builtins.int
     IS_MISSING_FIELD_NUMBER: _builtins.int
     IS_UNSEEN_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -719,6 +720,8 @@ class LocalVolume(_message.Message):
     """The manager sets this field and those below. The state is unspecified for a volume that ties no task to its node."""
     is_locked: _builtins.bool
     """Whether a move or an import is using this copy."""
+    activity: _builtins.str
+    """What an operation is doing to the volume, such as "restoring". Empty if there is none."""
     is_missing: _builtins.bool
     """Whether the managers have a record of the copy, but it is not on the node's disk. The node also sets this itself if
     the copy's subvolume is missing.
@@ -776,6 +779,7 @@ class LocalVolume(_message.Message):
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         needed_by: _abc.Iterable[_builtins.str] | None = ...,
         is_locked: _builtins.bool = ...,
+        activity: _builtins.str = ...,
         is_missing: _builtins.bool = ...,
         is_unseen: _builtins.bool = ...,
         last_backup_unix_ms: _builtins.int = ...,
@@ -786,7 +790,7 @@ class LocalVolume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_locked", b"is_locked", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "needed_by", b"needed_by", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "activity", b"activity", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_locked", b"is_locked", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "needed_by", b"needed_by", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
@@ -3766,6 +3770,7 @@ class RelayOutput(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     SAVED_FIELD_NUMBER: _builtins.int
     END_OF_DATA_FIELD_NUMBER: _builtins.int
+    OPERATION_ID_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     """the node accepted the call and is waiting for data"""
     data: _builtins.bytes
@@ -3773,6 +3778,8 @@ class RelayOutput(_message.Message):
     warning: _builtins.str
     end_of_data: _builtins.bool
     """the task has closed its side of a forwarded connection"""
+    operation_id: _builtins.str
+    """the leader has started an operation that outlives this call"""
     @_builtins.property
     def exec_output(self) -> Global___ExecOutput: ...
     @_builtins.property
@@ -3815,12 +3822,13 @@ class RelayOutput(_message.Message):
         warning: _builtins.str = ...,
         saved: _backups_pb2.SavedBackup | None = ...,
         end_of_data: _builtins.bool = ...,
+        operation_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "operation_id", b"operation_id", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "operation_id", b"operation_id", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "saved", "end_of_data"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "saved", "end_of_data", "operation_id"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 

@@ -3289,6 +3289,113 @@ class VolumeLock(_message.Message):
 Global___VolumeLock: _TypeAlias = VolumeLock  # noqa: Y015
 
 @_typing.final
+class Operation(_message.Message):
+    """A move, restore, failover or other work on volumes that the leader runs or has run. See decision 119."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Operation._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: Operation._Kind.ValueType  # 0
+        KIND_MOVE: Operation._Kind.ValueType  # 1
+        KIND_RESTORE: Operation._Kind.ValueType  # 2
+        KIND_FAILOVER: Operation._Kind.ValueType  # 3
+        KIND_CONVERT: Operation._Kind.ValueType  # 4
+        KIND_BACKUP: Operation._Kind.ValueType  # 5
+        KIND_CHECK: Operation._Kind.ValueType  # 6
+        KIND_IMPORT: Operation._Kind.ValueType  # 7
+        """Unlike the others, an import ends with its client, which sends the data."""
+        KIND_SNAPSHOT: Operation._Kind.ValueType  # 8
+        """The last snapshot that a node sends to a standby before it shuts down."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: Operation.Kind.ValueType  # 0
+    KIND_MOVE: Operation.Kind.ValueType  # 1
+    KIND_RESTORE: Operation.Kind.ValueType  # 2
+    KIND_FAILOVER: Operation.Kind.ValueType  # 3
+    KIND_CONVERT: Operation.Kind.ValueType  # 4
+    KIND_BACKUP: Operation.Kind.ValueType  # 5
+    KIND_CHECK: Operation.Kind.ValueType  # 6
+    KIND_IMPORT: Operation.Kind.ValueType  # 7
+    """Unlike the others, an import ends with its client, which sends the data."""
+    KIND_SNAPSHOT: Operation.Kind.ValueType  # 8
+    """The last snapshot that a node sends to a standby before it shuts down."""
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Operation._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PHASE_UNSPECIFIED: Operation._Phase.ValueType  # 0
+        PHASE_RUNNING: Operation._Phase.ValueType  # 1
+        PHASE_SWITCHING: Operation._Phase.ValueType  # 2
+        """The node is putting the new data in place, so the operation can no longer be cancelled."""
+        PHASE_SUCCEEDED: Operation._Phase.ValueType  # 3
+        PHASE_FAILED: Operation._Phase.ValueType  # 4
+        PHASE_CANCELLED: Operation._Phase.ValueType  # 5
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    PHASE_UNSPECIFIED: Operation.Phase.ValueType  # 0
+    PHASE_RUNNING: Operation.Phase.ValueType  # 1
+    PHASE_SWITCHING: Operation.Phase.ValueType  # 2
+    """The node is putting the new data in place, so the operation can no longer be cancelled."""
+    PHASE_SUCCEEDED: Operation.Phase.ValueType  # 3
+    PHASE_FAILED: Operation.Phase.ValueType  # 4
+    PHASE_CANCELLED: Operation.Phase.ValueType  # 5
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    TEAM_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    kind: Global___Operation.Kind.ValueType
+    phase: Global___Operation.Phase.ValueType
+    author: _builtins.str
+    """Empty if the leader has started the operation."""
+    team: _builtins.str
+    """The author's team, whose members may follow and cancel the operation."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Until the operation ends, no other may change these volumes. A backup or a check locks nothing, and has no volumes
+        here if it covers all.
+        """
+
+    @_builtins.property
+    def error(self) -> _backups_pb2.LastingFailure:
+        """Why the operation has failed or was cancelled. Here, `code` is the name of a gRPC status code."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        kind: Global___Operation.Kind.ValueType = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        phase: Global___Operation.Phase.ValueType = ...,
+        author: _builtins.str = ...,
+        team: _builtins.str = ...,
+        error: _backups_pb2.LastingFailure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "error", b"error", "id", b"id", "kind", b"kind", "meta", b"meta", "phase", b"phase", "team", b"team", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Operation: _TypeAlias = Operation  # noqa: Y015
+
+@_typing.final
 class Notifications(_message.Message):
     """---- notifications ---------------------------------------------------------------------------------
 
@@ -4020,6 +4127,7 @@ class Object(_message.Message):
     BACKUP_SETTINGS_FIELD_NUMBER: _builtins.int
     BACKUP_RECORD_FIELD_NUMBER: _builtins.int
     REMOVED_CONTAINERS_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def cluster(self) -> Global___Cluster: ...
     @_builtins.property
@@ -4054,6 +4162,8 @@ class Object(_message.Message):
     def backup_record(self) -> _backups_pb2.BackupRecord: ...
     @_builtins.property
     def removed_containers(self) -> Global___RemovedContainers: ...
+    @_builtins.property
+    def operation(self) -> Global___Operation: ...
     def __init__(
         self,
         *,
@@ -4074,12 +4184,13 @@ class Object(_message.Message):
         backup_settings: _backups_pb2.BackupSettings | None = ...,
         backup_record: _backups_pb2.BackupRecord | None = ...,
         removed_containers: Global___RemovedContainers | None = ...,
+        operation: Global___Operation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "removed_containers", b"removed_containers", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "operation", b"operation", "removed_containers", b"removed_containers", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "removed_containers", b"removed_containers", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_record", b"backup_record", "backup_settings", b"backup_settings", "cluster", b"cluster", "config", b"config", "host_certificate", b"host_certificate", "issuer_keys", b"issuer_keys", "login", b"login", "network", b"network", "node", b"node", "notifications", b"notifications", "object", b"object", "operation", b"operation", "removed_containers", b"removed_containers", "secret", b"secret", "service", b"service", "stack", b"stack", "task", b"task", "volume", b"volume", "volume_copy", b"volume_copy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login", "backup_settings", "backup_record", "removed_containers"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "stack", "service", "task", "network", "secret", "config", "volume", "volume_copy", "notifications", "host_certificate", "issuer_keys", "login", "backup_settings", "backup_record", "removed_containers", "operation"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

@@ -52,6 +52,7 @@ class _ObjectKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectKind
     OBJECT_KIND_BACKUP_SETTINGS: _ObjectKind.ValueType  # 413
     OBJECT_KIND_BACKUP_RECORD: _ObjectKind.ValueType  # 414
     OBJECT_KIND_REMOVED_CONTAINERS: _ObjectKind.ValueType  # 415
+    OBJECT_KIND_OPERATION: _ObjectKind.ValueType  # 1900
     OBJECT_KIND_IMAGE: _ObjectKind.ValueType  # 640
     """Only in a node's events."""
 
@@ -77,6 +78,7 @@ OBJECT_KIND_LOGIN: ObjectKind.ValueType  # 412
 OBJECT_KIND_BACKUP_SETTINGS: ObjectKind.ValueType  # 413
 OBJECT_KIND_BACKUP_RECORD: ObjectKind.ValueType  # 414
 OBJECT_KIND_REMOVED_CONTAINERS: ObjectKind.ValueType  # 415
+OBJECT_KIND_OPERATION: ObjectKind.ValueType  # 1900
 OBJECT_KIND_IMAGE: ObjectKind.ValueType  # 640
 """Only in a node's events."""
 Global___ObjectKind: _TypeAlias = ObjectKind  # noqa: Y015

@@ -6,16 +6,16 @@ The backups are stored at the backup target, which is a bucket, SFTP server or s
 from __future__ import annotations
 
 import argparse
-import sys
 from functools import partial
 from typing import Final
 
+from orch import TransferProgress
 from orch_cli.commands.backup_target import add_target_options, read_recovery_key, read_target
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, note, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Column, Listing, add_list_options, print_listing
-from orch_cli.output.transfers import TransferDisplay
+from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_ago, format_elapsed, format_size, format_time
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, volume_of
@@ -178,20 +178,16 @@ def _checked_line(newest: SavedBackup) -> str:
 
 
 async def _follow(arguments: argparse.Namespace, *, is_check: bool) -> int:
-    display = TransferDisplay(sys.stderr, quiet=arguments.quiet, logs=False)
-
     def report(backup: SavedBackup) -> None:
-        display.finish()
+        show(TransferProgress(is_last=True))
         print(_checked_line(backup) if is_check else _saved_line(backup), flush=True)
 
-    try:
+    with transfer_display(quiet=arguments.quiet, logs=False) as show:
         async with connect(arguments) as cluster:
             if is_check:
-                done = await cluster.backups.check(arguments.volumes, on_progress=display.show, on_checked=report)
+                done = await cluster.backups.check(arguments.volumes, on_progress=show, on_checked=report)
             else:
-                done = await cluster.backups.run(arguments.volumes, on_progress=display.show, on_saved=report)
-    finally:
-        display.finish()
+                done = await cluster.backups.run(arguments.volumes, on_progress=show, on_saved=report)
     if not any(volume_of(backup.repository) for backup in done):
         note('No volume has a backup yet. A volume in a stack file gets one with: x-orch: {backup: "@daily"}')
     return EXIT_OK

@@ -44,6 +44,10 @@ def _size(volume: LocalVolume) -> str:
     return format_size(volume.size_bytes) if volume.HasField("size_bytes") and not volume.options else "-"
 
 
+def _state(volume: LocalVolume) -> str:
+    return volume.activity or ("unreachable" if volume.is_unseen else copy_state(volume))
+
+
 def _standby(volume: LocalVolume) -> str:
     if volume.standby_node:
         automatic = ", automatic" if volume.is_leased else ""
@@ -57,7 +61,7 @@ VOLUMES: Final = Listing[LocalVolume](
         Column("Name", "VOLUME NAME", lambda volume: volume.name),
         Column("Node", "NODE", lambda volume: volume.node_hostname or volume.node_id),
         Column("Size", "SIZE", _size),
-        Column("State", "STATE", lambda volume: "unreachable" if volume.is_unseen else copy_state(volume)),
+        Column("State", "STATE", _state),
         Column("Backup", "LAST BACKUP", lambda volume: format_ago(volume.last_backup_unix_ms) or "none"),
         Column("Standby", "STANDBY", _standby),
         Column("UsedBy", "USED BY", _used_by),

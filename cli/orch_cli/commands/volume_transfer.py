@@ -8,6 +8,7 @@ import contextlib
 import os
 from typing import Final
 
+from orch import Client, SourceUnreadable
 from orch_cli.archives import archive_output, open_archive
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, note, warn
@@ -15,6 +16,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_time
 from orch_cli.output.transfers import print_failed_over, print_restored, print_volumes, transfer_display
 from orch_cli.questions import add_yes_option, ask
+from orch_proto.control_pb2 import OperationPlan
 
 
 def _add_common(parser: argparse.ArgumentParser, *, source: bool = True) -> None:
@@ -84,13 +86,33 @@ def _configure_move(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-f", "--force", action="store_true", help="overwrite an existing copy of the volume on that node"
     )
+    add_yes_option(parser, "moving other volumes too")
+
+
+def _confirm(arguments: argparse.Namespace, plan: OperationPlan, verb: str) -> list[str]:
+    """Shows a plan, and asks if it loses writes or changes a volume that was not named. Returns the plan's volumes."""
+    volumes = [volume.name for volume in plan.volumes]
+    others = ", ".join(name for name in volumes if name != arguments.name)
+    if plan.summary and volumes:
+        print(plan.summary, flush=True)
+    if others:
+        print(f"This also {verb} {others}, which the same tasks use.", flush=True)
+    warn(*plan.warnings)
+    if (others or plan.snapshot_id) and not arguments.yes:
+        why = "the failover may lose writes" if plan.snapshot_id else f"the command also {verb} {others}"
+        if not ask("Continue?", "nothing was changed", why):
+            raise CliError("nothing was changed")
+    return volumes or [arguments.name]
 
 
 async def _run_move(arguments: argparse.Namespace) -> int:
-    with transfer_display(quiet=arguments.quiet) as show:
-        async with connect(arguments) as cluster:
+    name, node, source, force = arguments.name, arguments.node, arguments.source, arguments.force
+    async with connect(arguments) as cluster:
+        plan = await cluster.volumes.plan_move(name, node, source=source, force=force)
+        confirmed = _confirm(arguments, plan, "moves")
+        with transfer_display(quiet=arguments.quiet) as show:
             moved = await cluster.volumes.move(
-                arguments.name, arguments.node, source=arguments.source, force=arguments.force, on_progress=show
+                name, node, source=source, force=force, confirmed=confirmed, on_progress=show
             )
     print_volumes("Moved", moved)
     return EXIT_OK
@@ -112,40 +134,60 @@ def _configure_restore(parser: argparse.ArgumentParser) -> None:
         help="restore into a new volume with this name, and leave the original unchanged",
     )
     parser.add_argument("--node", default="", help="node to restore to (default: the volume's node, if it is up)")
+    add_yes_option(parser, "restoring other volumes too")
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
     at = parse_time(arguments.at)
-    with transfer_display(quiet=arguments.quiet) as show:
-        async with connect(arguments) as cluster:
+    confirmed = []
+    async with connect(arguments) as cluster:
+        if not arguments.quiet:
+            note(f"Reading the backups of {arguments.name}")
+        if not arguments.new_name:  # --as changes no existing volume.
+            plan = await cluster.volumes.plan_restore(arguments.name, at=at, node=arguments.node)
+            confirmed = _confirm(arguments, plan, "restores")
+            # Keep to the plan's backup, even if a newer one is saved meanwhile.
+            at = plan.volumes[0].backup_time_unix_ms
+        with transfer_display(quiet=arguments.quiet) as show:
             restored = await cluster.volumes.restore(
-                arguments.name, at=at, new_name=arguments.new_name, node=arguments.node, on_progress=show
+                arguments.name,
+                at=at,
+                new_name=arguments.new_name,
+                node=arguments.node,
+                confirmed=confirmed,
+                on_progress=show,
             )
     print_restored(restored)
-    if at and not arguments.new_name:
+    if arguments.at and not arguments.new_name:
         note(f"A later restore uses the newest backup. If this data is right, run: orch backup run {arguments.name}")
     return EXIT_OK
 
 
 def _configure_failover(parser: argparse.ArgumentParser) -> None:
     _add_common(parser, source=False)
-    add_yes_option(parser, "a failover that may lose writes")
+    add_yes_option(parser, "losing writes, or failing other volumes over too")
 
 
 async def _run_failover(arguments: argparse.Namespace) -> int:
     async with connect(arguments) as cluster:
-        plan = await cluster.volumes.plan_failover(arguments.name)
-        print(plan.summary, flush=True)
-        for warning in plan.warnings:
-            warn(warning)
-        if plan.snapshot_id and not arguments.yes:
-            question = f"Fail over to {plan.volumes[0].target}?"
-            if not ask(question, "nothing was changed", "the failover may lose writes"):
-                raise CliError("nothing was changed")
-        with transfer_display(quiet=arguments.quiet) as show:
-            switched = await cluster.volumes.fail_over(arguments.name, snapshot_id=plan.snapshot_id, on_progress=show)
-    print_failed_over(switched, may_lose_writes=bool(plan.snapshot_id))
+        try:
+            await _fail_over(cluster, arguments, skip_move=False)
+        except SourceUnreadable as error:
+            warn(f"the move has failed: {error.why}")
+            await _fail_over(cluster, arguments, skip_move=True)
     return EXIT_OK
+
+
+async def _fail_over(cluster: Client, arguments: argparse.Namespace, *, skip_move: bool) -> None:
+    plan = await cluster.volumes.plan_failover(arguments.name, skip_move=skip_move)
+    confirmed = _confirm(arguments, plan, "fails over")
+    with transfer_display(quiet=arguments.quiet) as show:
+        switched = await cluster.volumes.fail_over(
+            arguments.name, snapshot_id=plan.snapshot_id, skip_move=skip_move, confirmed=confirmed, on_progress=show
+        )
+    print_failed_over(switched, may_lose_writes=bool(plan.snapshot_id))
+    if not any(volume.backup_time_unix_ms for volume in switched):
+        print("Nothing is lost.")
 
 
 EXPORT: Final = CommandHandler(_configure_export, _run_export)

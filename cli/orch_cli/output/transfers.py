@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sys
 import time
@@ -90,12 +91,16 @@ class TransferDisplay:
         self._lines: dict[str, str] = {}
         self._drawn = 0
         self._logged_s = 0.0
+        #: The operation whose progress this is, if the leader has started one.
+        self.operation_id = ""
 
     def show(self, progress: TransferProgress) -> None:
         """Shows a transfer's progress report, which contains byte counts, a message or a node's error."""
         if progress.is_last:
             self.finish(progress.node)
-        if progress.counts is not None:
+        if progress.operation_id:
+            self.operation_id = progress.operation_id
+        elif progress.counts is not None:
             self.update(progress.counts, progress.node)
         elif error := progress.error:
             self.message(format_error(f"node {progress.node}: {error.what}", error.why, error.advice))
@@ -141,10 +146,20 @@ class TransferDisplay:
 
 @contextmanager
 def transfer_display(*, quiet: bool = False, logs: bool = True) -> Iterator[Callable[[TransferProgress], None]]:
-    """Yields a callback that shows a transfer's progress on standard error, and erases its line at the end."""
+    """Yields a callback that shows a transfer's progress on standard error, and erases its line at the end.
+
+    If Ctrl-C ends the block while the leader runs an operation, it says how to follow or cancel that operation.
+    """
     display = TransferDisplay(sys.stderr, quiet=quiet, logs=logs)
     try:
         yield display.show
+    except (asyncio.CancelledError, KeyboardInterrupt):
+        display.finish()
+        if display.operation_id:
+            note("The operation continues in the background.")
+            note(f"  To follow it: orch operation wait {display.operation_id}")
+            note(f"  To cancel it: orch operation cancel {display.operation_id}")
+        raise
     finally:
         display.finish()
 
@@ -194,7 +209,7 @@ def print_restored(volumes: Sequence[TransferredVolume]) -> None:
     It also says where the data from before the restore is kept, and how to return to it or delete it.
     """
     for volume in volumes:
-        moment = f"{format_time(volume.backup_time_unix_ms)}, {format_ago(volume.backup_time_unix_ms)}"
+        moment = f"{format_time(volume.backup_time_unix_ms)}, {format_ago(volume.backup_time_unix_ms).lower()}"
         size = format_size(volume.size_bytes)
         print(f"Restored {volume.name} on {volume.target} ({size}) as it was at {moment}.", flush=True)
         if volume.source:

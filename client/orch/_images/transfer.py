@@ -17,7 +17,7 @@ from orch_rpc.errors import InvalidArgument, OrchError
 
 @dataclass(frozen=True)
 class TransferProgress:
-    """A progress report from an image or volume transfer. Only one of `message`, `counts` and `error` is set."""
+    """A progress report from an image or volume transfer. It has a message, counts, an error or an operation ID."""
 
     #: A line of text for the user.
     message: str = ""
@@ -29,6 +29,8 @@ class TransferProgress:
     node: str = ""
     #: Whether this is the last report about `node`. Only deliveries set this.
     is_last: bool = False
+    #: The ID of an operation that has just started, and that continues if the call is cancelled. See `Operations`.
+    operation_id: str = ""
 
 
 OnProgress = Callable[[TransferProgress], object] | None
@@ -64,10 +66,10 @@ async def outputs(
 
 def report_progress(output: RelayOutput, on_progress: OnProgress) -> bool:
     """Returns whether a node's message is a progress report, and if so passes it to `on_progress`."""
-    is_progress = output.WhichOneof("output") in ("build_progress", "image_transfer")
+    is_progress = output.WhichOneof("output") in ("build_progress", "image_transfer", "operation_id")
     if is_progress and on_progress:
         counts = output.image_transfer if output.HasField("image_transfer") else None
-        on_progress(TransferProgress(output.build_progress.text, counts))
+        on_progress(TransferProgress(output.build_progress.text, counts, operation_id=output.operation_id))
     return is_progress
 
 

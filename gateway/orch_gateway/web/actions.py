@@ -19,7 +19,6 @@ from orch_docker.documents import Json
 from orch_gateway.web import repairs, stack_files
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.proposals import Proposal, Target, flags
-from orch_gateway.web.restores import RunningRestore
 from orch_model.enums import enum_word
 from orch_model.services.canary import promotion_refusal
 from orch_model.services.releases import is_successful
@@ -274,10 +273,11 @@ async def _act(call: Call) -> AsyncGenerator[Json]:
         return proposal, await proposal.run()
 
     proposal, result = await repeat_if_out_of_date(attempt)
-    if isinstance(result, RunningRestore):
-        async with aclosing(result.follow()) as updates:
+    if isinstance(result, AsyncGenerator):  # An operation reports its progress, and ends with its own warnings.
+        async with aclosing(result) as updates:
             async for update in updates:
                 yield update
+        return
     shown = {*proposal.plan.warnings, *proposal.risks}
     yield {"warnings": [text for text in getattr(result, "warnings", ()) if text not in shown]}
 

@@ -18,7 +18,6 @@ from aiohttp import WSCloseCode, web
 from aiohttp.typedefs import Handler
 
 from orch import InvalidArgument, OrchError, ResourceExhausted, Unauthenticated
-from orch_gateway.web import restores
 from orch_gateway.web.certificate import WebUiCertificate
 from orch_gateway.web.connection import WebUiConnection
 from orch_gateway.web.feed import Feeds
@@ -74,7 +73,6 @@ class WebUiServer:
         finally:
             checking.cancel()
             await self._runner.cleanup()
-            await restores.cancel_all()
 
     async def serve(self, client: socket.socket, *, is_tls: bool = False) -> None:
         """Serves one browser connection until it closes or the asyncio task is cancelled.

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Final
 
-from orch import Client, FailedPrecondition, NotFound, Notice, WriteResult
+from orch import Client, FailedPrecondition, NotFound, Notice, TransferProgress, WriteResult
 from orch_docker.documents import Json
 from orch_gateway.web.calls import Call, Route
 from orch_gateway.web.proposals import Proposal, Target, flags
-from orch_gateway.web.restores import RunningRestore, check_not_running
 from orch_model.backups.times import backup_time
 from orch_model.volumes.copies import is_from_before_restore
-from orch_proto.control_pb2 import PlanStackResponse
+from orch_proto.control_pb2 import OperationPlan, PlanStackResponse
 from orch_proto.objects_pb2 import Node, Volume
 from orch_proto.specs_pb2 import VolumeSpec
+
+_PROGRESS_S: Final = 0.5
 
 
 async def read_volume(call: Call) -> Target:
@@ -29,10 +31,8 @@ async def read_volume(call: Call) -> Target:
 async def restore_volume(call: Call, target: Target) -> Proposal:
     """Plans the restore of a volume from its newest backup, or from the backup whose time is in `at`."""
     copies = await call.client.volumes.recorded()
-    # Check this first, so that no team can learn about another team's restore.
     if all(copy.name != target.name for copy in copies):
         raise NotFound(f"cannot restore volume {target.name}", "it was not found", "look for it under Volumes")
-    check_not_running(target.name)
     plan = await call.client.volumes.plan_restore(target.name, at=call.integer("at"))
     first = plan.volumes[0]
     moment = backup_time(first.backup_time_unix_ms)
@@ -45,8 +45,8 @@ async def restore_volume(call: Call, target: Target) -> Proposal:
     # happened, so that goes into the terms and prevents a repeat.
     kept = sorted(copy.name for copy in copies if is_from_before_restore(copy.name))
 
-    async def run() -> RunningRestore:
-        return RunningRestore(call.client, plan)
+    async def run() -> AsyncGenerator[Json]:
+        return _restore(call.client, plan)
 
     return Proposal(
         ["volume", "restore", target.name, "--at", moment, "--node", first.target],
@@ -56,6 +56,40 @@ async def restore_volume(call: Call, target: Target) -> Proposal:
         {"restore": restore | {"stopped": list(plan.stopped), "times": list(plan.backup_times_unix_ms)}},
         terms=[restore, list(plan.stopped), kept],
     )
+
+
+async def _restore(client: Client, plan: OperationPlan) -> AsyncGenerator[Json]:
+    """Starts a plan's restore, and yields its progress and then its warnings. The restore outlives the generator."""
+    progress: Json = {}
+    notices: list[Notice] = []
+
+    def advance(report: TransferProgress) -> None:
+        if report.operation_id:
+            progress["step"] = "Preparing the node"
+        elif report.counts is not None:
+            progress.update(done=report.counts.done_bytes, total=report.counts.total_bytes)
+        else:
+            progress.clear()
+            progress["step"] = report.message
+
+    first = plan.volumes[0]
+    restore = client.with_notices(notices.append).volumes.restore(
+        first.name,
+        at=first.backup_time_unix_ms,
+        node=first.target,
+        confirmed=[each.name for each in plan.volumes],
+        on_progress=advance,
+    )
+    following = asyncio.create_task(restore)
+    try:
+        while not following.done():
+            if progress:  # The dialog then says that it may be closed, so the operation must have started.
+                yield {"progress": progress}
+            await asyncio.wait([following], timeout=_PROGRESS_S)
+    finally:
+        following.cancel()
+    following.result()
+    yield {"warnings": [notice.what for notice in notices if notice.is_warning]}
 
 
 async def fail_over_volume(call: Call, target: Target) -> Proposal:
@@ -68,7 +102,9 @@ async def fail_over_volume(call: Call, target: Target) -> Proposal:
 
     async def run() -> WriteResult[Volume]:
         notices: list[Notice] = []
-        await call.client.with_notices(notices.append).volumes.fail_over(target.name, snapshot_id=plan.snapshot_id)
+        await call.client.with_notices(notices.append).volumes.fail_over(
+            target.name, snapshot_id=plan.snapshot_id, confirmed=[each.name for each in plan.volumes]
+        )
         return WriteResult(target.item, tuple(notice.what for notice in notices if notice.is_warning))
 
     return Proposal(
@@ -77,7 +113,7 @@ async def fail_over_volume(call: Call, target: Target) -> Proposal:
         run,
         [f"whatever was written to {names} after the snapshot will be missing"] if plan.snapshot_id else [],
         {"summary": plan.summary},
-        terms=[plan.snapshot_id, plan.volumes[0].target],
+        terms=[plan.snapshot_id, plan.volumes[0].target, names],
     )
 
 

@@ -31,7 +31,7 @@ def _row(volume: LocalVolume, *, is_unreachable: bool) -> Json:
         "backup": volume.last_backup_unix_ms,
         "wantsStandby": bool(volume.standby_ms),
         "standby": {"node": volume.standby_node, "at": volume.standby_unix_ms} if volume.standby_node else None,
-        "canRestore": is_needed and bool(volume.last_backup_unix_ms) and not volume.is_locked,
+        "canRestore": is_needed and bool(volume.last_backup_unix_ms) and not volume.activity,
         "damage": volume.damage,
         "type": volume.options.get("type", ""),
         "size": volume.size_bytes if volume.HasField("size_bytes") and not volume.options else None,

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
 
 from orch_manager.authorization.ownership import is_name_visible, out_of_scope
 from orch_manager.clock import Clock
@@ -17,9 +14,9 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.volumes.backups import records
 from orch_manager.volumes.backups.operations import BackupOperations, warning_of
-from orch_manager.volumes.backups.runner import BackupRunner
-from orch_manager.volumes.backups.steps import BackupSteps
+from orch_manager.volumes.backups.steps import BackupSteps, Reporter, report_nothing
 from orch_manager.volumes.backups.target import TargetChanges
+from orch_manager.volumes.operations.runner import OperationRun, OperationRunner
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_model.status.backup_problems import is_overdue
@@ -27,37 +24,28 @@ from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupRecord, BackupSelection, ListBackupsResponse
 from orch_proto.node_pb2 import RelayOutput, RelayResult
-from orch_proto.objects_pb2 import Volume
-from orch_rpc.authorization import current_call
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, ResourceExhausted
+from orch_proto.objects_pb2 import Operation, Volume
+from orch_rpc.authorization import calling_as, current_call
+from orch_rpc.callers import ANONYMOUS
+from orch_rpc.errors import InvalidArgument, OrchError, ResourceExhausted
 from orch_support.cancellation import CancellationGuard
 from orch_support.fair_share import FairPermits
 
-#: How many queued outputs make a command drop further progress reports, and how many outputs it queues at most. A slow
-#: client thus loses progress long before it loses results.
-_QUEUED_PROGRESS: Final = 16
-_QUEUED_OUTPUTS: Final = 4096
-
 
 class _Outputs:
-    """The queue of outputs that a backup command has not yet sent to its client.
+    """Passes a backup command's outputs on to its operation, and remembers its first error.
 
-    Adding an output never blocks, so a slow client cannot delay the backup. If the caller is a member of a team,
-    reports of other owners' saved backups are dropped.
+    If the caller is a member of a team, reports of other owners' saved backups are dropped.
     """
 
-    def __init__(self, team: str) -> None:
+    def __init__(self, team: str, send: Reporter) -> None:
         self.team = team
-        self.queue: deque[RelayOutput] = deque(maxlen=_QUEUED_OUTPUTS)
-        self.has_news = asyncio.Event()
+        self._send = send
         self.first_error: OrchError | None = None
 
     def report(self, output: RelayOutput) -> None:
-        if output.HasField("saved") and self.team not in ("", output.saved.team):
-            return
-        if not output.HasField("image_transfer") or len(self.queue) < _QUEUED_PROGRESS:
-            self.queue.append(output)
-            self.has_news.set()
+        if not output.HasField("saved") or self.team in ("", output.saved.team):
+            self._send(output)
 
     @contextmanager
     def noting_errors(self) -> Iterator[None]:
@@ -79,7 +67,7 @@ class BackupApi:
     """Handles the API calls that list, run and check backups. It runs on the leader."""
 
     def __init__(
-        self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: BackupRunner, clock: Clock
+        self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: OperationRunner, clock: Clock
     ) -> None:
         self._store = store
         self._steps = steps
@@ -129,7 +117,8 @@ class BackupApi:
                     volumes.append(name)
                 else:
                     yield RelayOutput(warning=f"volume {name} has no data to back up; see orch volume ls")
-        async for output in self._follow(what, partial(self._save, volumes)):
+        record = Operation(kind=Operation.KIND_BACKUP, volumes=selection.volumes)
+        async for output in self._follow(what, record, partial(self._save, volumes)):
             yield output
 
     async def check(self, selection: BackupSelection) -> AsyncGenerator[RelayOutput]:
@@ -143,7 +132,8 @@ class BackupApi:
         repositories = [repository_of(name) for name in dict.fromkeys(selection.volumes)]
         if not repositories:
             repositories = await in_thread(self._store, partial(_filled_repositories, self._store))
-        async for output in self._follow(what, partial(self._check, repositories)):
+        record = Operation(kind=Operation.KIND_CHECK, volumes=selection.volumes)
+        async for output in self._follow(what, record, partial(self._check, repositories)):
             yield output
 
     async def _save(self, volumes: Sequence[str], outputs: _Outputs) -> None:
@@ -158,7 +148,7 @@ class BackupApi:
             return
         # The backups of the state and the images cover the whole cluster, so their outputs are discarded if the caller
         # is a member of a team.
-        audience = _Outputs("") if outputs.team else outputs
+        audience = _Outputs("", report_nothing) if outputs.team else outputs
         with audience.noting_errors():
             await self.operations.save_state(audience.report)
 
@@ -167,32 +157,27 @@ class BackupApi:
             with outputs.noting_errors():
                 await self.operations.check(repository, outputs.report)
 
-    async def _follow(self, what: str, work: Callable[[_Outputs], Awaitable[None]]) -> AsyncGenerator[RelayOutput]:
-        """Runs `work` in the background, and yields the outputs that it reports and then a final result.
+    async def _follow(
+        self, what: str, record: Operation, work: Callable[[_Outputs], Awaitable[None]]
+    ) -> AsyncGenerator[RelayOutput]:
+        """Runs `work` as an operation, and yields the outputs that it reports and then a final result.
 
-        The work continues if the client disconnects. If any step has failed, the first error is raised instead of
-        yielding the result.
+        If any step has failed, the first error is raised instead of yielding the result.
         """
         caller = current_call().caller
-        outputs = _Outputs(caller.team)
 
-        async def limited() -> None:
-            with outputs.noting_errors(), self._permits.acquire(caller.share, _too_many(what)):
+        async def run_as_leader(run: OperationRun) -> None:
+            calling_as(ANONYMOUS)  # Even a team's backup saves the state, which is not the team's.
+            outputs = _Outputs(caller.team, run.report)
+            with self._permits.acquire(caller.share, _too_many(what)):
                 await work(outputs)
+            if outputs.first_error is not None:
+                raise outputs.first_error
 
-        task = self._runner.start(what, limited)
-        task.add_done_callback(lambda _: outputs.has_news.set())
-        while outputs.queue or not task.done():
-            if outputs.queue:
-                yield outputs.queue.popleft()
-            else:
-                outputs.has_news.clear()
-                await outputs.has_news.wait()
-        if task.cancelled():
-            raise FailedPrecondition(what, "the leader has changed", "repeat the command")
-        task.result()
-        if outputs.first_error is not None:
-            raise outputs.first_error
+        run = await self._runner.start(what, record, run_as_leader)
+        yield RelayOutput(operation_id=run.id)
+        async for output in run.follow():
+            yield output
         yield RelayOutput(result=RelayResult())
 
 

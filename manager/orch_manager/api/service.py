@@ -43,6 +43,7 @@ from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.teams.calls import list_teams, remove_team, set_team
 from orch_manager.volumes.calls import VolumeCalls
+from orch_manager.volumes.operations.runner import visible_operations
 from orch_manager.volumes.operations.service import VolumeTransferApi
 from orch_model.ingress.routes_and_ports import claimed_routes
 from orch_model.services.modes import is_standalone
@@ -50,7 +51,7 @@ from orch_proto import backups_pb2
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
-from orch_proto.objects_pb2 import Cluster, Service, Task
+from orch_proto.objects_pb2 import Cluster, Operation, Service, Task
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
@@ -262,10 +263,29 @@ class ControlService(ControlServicer):
         await self._barrier(stale=is_stale(context))
         return self.objects.plan_node_removal(request)
 
-    async def PlanRestore(self, request: control.TransferVolumeRequest, context: _Context) -> control.RestorePlan:
-        """Returns what restoring a volume from a backup would do, without restoring it."""
+    async def PlanOperation(self, request: control.TransferVolumeRequest, context: _Context) -> control.OperationPlan:
+        """Returns what a move, restore or failover of a volume would do, without changing anything."""
         del context
-        return await self.transfers.plan_restore(request.start)
+        return await self.transfers.preview(request.start)
+
+    async def ListOperations(
+        self, request: control.ListOperationsRequest, context: _Context
+    ) -> control.ListOperationsResponse:
+        """Returns the running and the recently finished operations that the caller may see."""
+        del request
+        await self._barrier(stale=is_stale(context))
+        return control.ListOperationsResponse(operations=visible_operations(self._store))
+
+    async def FollowOperation(self, request: control.OperationRequest, context: _Context) -> AsyncIterator[RelayOutput]:
+        """Streams an operation's output until it ends."""
+        del context
+        async for output in self.transfers.runner.follow(request.id):
+            yield output
+
+    async def CancelOperation(self, request: control.OperationRequest, context: _Context) -> Operation:
+        """Cancels an operation."""
+        del context
+        return await self.transfers.runner.cancel(request.id)
 
     async def Rebalance(self, request: control.RebalanceRequest, context: _Context) -> control.RebalanceResponse:
         """Rebalances the replicas of services over the nodes."""

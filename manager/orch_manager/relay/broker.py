@@ -30,6 +30,7 @@ _QUEUE_FRAMES: Final = 16
 _MAX_RELAYS: Final = 500
 _RELAYS_PER_NODE: Final = 4
 _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
+_POLL_S: Final = 0.2
 _Context = Any
 _Frame = TypeVar("_Frame")
 
@@ -120,6 +121,11 @@ class RelayBroker:
         """Returns whether a node counts as ready but has not connected to this leader yet."""
         node = self._registry.store.get(Node, node_id)
         return node is not None and node.status.state == NODE_STATE_READY and node_id not in self._registry.sessions
+
+    async def wait_for(self, node_id: str) -> None:
+        """Waits until a node that counts as ready has connected to this leader, or is marked down."""
+        while self.is_awaited(node_id):  # noqa: ASYNC110 -- both events have their own time limits
+            await asyncio.sleep(_POLL_S)
 
     @asynccontextmanager
     async def open(self, node_id: str, call: RelayCall) -> AsyncIterator[Relay]:

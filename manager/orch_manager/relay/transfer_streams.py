@@ -114,11 +114,6 @@ class TransferStreams:
         if not self._outputs.full():
             self._outputs.put_nowait(RelayOutput(build_progress=BuildProgress(text=text)))
 
-    async def wait_for(self, node_id: str) -> None:
-        """Waits until a node that is stored as ready has a session with this leader, or is marked down."""
-        while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
-            await asyncio.sleep(_WATCH_S)
-
     @asynccontextmanager
     async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[NodeEnd, VolumeReport]]:
         """Starts a node's side of the transfer, and yields a `NodeEnd` for it with the node's first report.
@@ -128,7 +123,7 @@ class TransferStreams:
         Raises:
             OrchError: the node is unreachable or refuses the call. Later failures end the whole transfer.
         """
-        await self.wait_for(node_id)
+        await self._broker.wait_for(node_id)
         name = node_name(self.registry.store, node_id)
         session = self.registry.sessions.get(node_id)
         if session is None:

@@ -236,7 +236,7 @@ class Manager:
             ids=self._ids,
             extra_services={
                 "managers": reconciler.run,
-                "volume-locks": transfers.volume_locks.release_abandoned,
+                "operations": transfers.runner.run,
                 "volume-conversions": transfers.conversions.run,
                 "volume-inventory": inventory.run,
                 "image-copies": image_copies.run,
@@ -273,7 +273,7 @@ class Manager:
             traffic=self.registry.traffic,
             issuer=self.issuer,
             autolock=self._autolock,
-            backups=BackupApi(self.store, backup_steps, backup_operations, backup_runner, self._clock),
+            backups=BackupApi(self.store, backup_steps, backup_operations, transfers.runner, self._clock),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

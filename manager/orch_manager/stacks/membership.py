@@ -41,8 +41,7 @@ def current_author() -> str:
 
     Call it in the request's handler, because transactions run in another asyncio task.
     """
-    caller = current_call().caller
-    return caller.id or f"{caller.kind}:{caller.login}".removesuffix(":")
+    return current_call().caller.author
 
 
 def requesting_user() -> str:

@@ -10,10 +10,11 @@ from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
 from orch_model.volumes.drivers import LOCAL, redact
+from orch_model.volumes.operations import ACTIVITIES
 from orch_proto.backups_pb2 import BackupRecord
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Node, Operation, Service, Volume, VolumeCopy
 
 
 def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
@@ -36,6 +37,10 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     volume.standby_node = node_name(reader, copy.standby.node_id) if is_sent else ""
     volume.standby_unix_ms = copy.standby.taken_at_unix_ms if is_sent else 0
     volume.is_locked = copy.HasField("lock")
+    operations = (
+        reader.find(Operation, locks=volume.name) if volume.is_locked or volume.state in (CURRENT, LOST) else []
+    )
+    volume.activity = ACTIVITIES[operations[0].kind] if operations else ""
     volume.replicas[:] = replica_names(copy.replicas)
     live = [entry for entry in copy.replicas if reader.find(Service, name=entry.service_name)]
     # Strip the task's ID, leaving SERVICE.SLOT. A global task has its node's ID as its slot.

@@ -37,6 +37,9 @@ VOLUME_MOUNT_TIMEOUT_MS: Final = _group.add(
 VOLUME_TRANSFERS: Final = _group.add(
     "concurrent exports, imports and moves of volumes on a node", 16, "count", "limit", "each runs in its own process"
 )
+FINISHED_OPERATIONS: Final = _group.add(
+    "finished operations that are kept", 50, "count", "limit", "`orch operation ls --all` lists them"
+)
 VOLUME_TRANSFER_IDLE_MS: Final = _group.add(
     "idle timeout for a node that copies a volume",
     900_000,

@@ -141,7 +141,7 @@ def test_a_restore_outlasts_its_tab_and_happens_once(cluster: Playground, sign_i
     wait_for(lambda: [task for task in cluster.running("shop_db") if task.id != before.id], "the new task", 60)
     assert rows(cluster).read_text() == "earlier"
     press(other, "Restore")
-    expect(other.role("alert")).to_contain_text(re.compile("the plan has changed|is being restored"))
+    expect(other.role("alert")).to_contain_text(re.compile("the plan has changed|is restoring"))
     press(other, "Close")
     look(other, "volumes", "before-restore")
     assert re.search("sam.*restore volume shop_data to node-3", audit(cluster))

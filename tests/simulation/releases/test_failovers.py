@@ -11,13 +11,14 @@ from unittest.mock import patch
 
 import pytest
 
+from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED, copies_of, locked_copies
 from orch_manager.store.changes import Event
-from orch_manager.volumes.operations.transfer import Transfer
+from orch_manager.volumes.operations.planner import Planner
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
-from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
+from orch_rpc.errors import FailedPrecondition, OrchError, SourceUnreadable, Unavailable
 from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases import operations as ops
 from support.simulation.releases.nodes import ProgramNode
@@ -143,12 +144,46 @@ async def test_a_failover_is_a_move_if_the_node_answers(world: World) -> None:
     """The old node becomes the standby, and its stale copy goes."""
     old, new = nodes(world)
     old.commit_row(DATA)
-    assert "Nothing is lost" in await world.fail_over(DATA)
+    assert "this is a move to the standby" in await world.fail_over(DATA)
     assert nodes(world) == (new, old)
     await asyncio.sleep(120)
     assert serves(new)
     assert states(world) == {new.node_id: CURRENT}
     assert not old.disk
+
+
+@in_world
+async def test_the_plan_of_a_failover_makes_the_checks_of_its_move(world: World) -> None:
+    """It does not promise a move that is then refused."""
+    _, new = nodes(world)
+    await world.api.nodes.drain(new.node_id, force=True)
+    with pytest.raises(FailedPrecondition, match=f"cannot run on {new.node_id}"):
+        await world.api.volumes.plan_failover(DATA)
+
+
+@in_world
+async def test_a_failover_whose_move_fails_offers_the_snapshot(world: World) -> None:
+    """The node answers, but cannot read its disk. The loss still needs the user's consent."""
+    old, new = nodes(world)
+    old.commit_row(DATA)
+
+    def open_end(streams: TransferStreams, what: str, node_id: str, call: Any) -> Any:
+        if node_id == old.node_id:
+            streams.failed_node = node_id
+            raise FailedPrecondition(what, "Input/output error")
+        return world.relays.open(what, node_id, call)
+
+    with patch.object(TransferStreams, "open", open_end):
+        with pytest.raises(SourceUnreadable, match="Input/output error"):
+            await world.transfer(failover(force=True))
+        plan = await world.api.volumes.plan_failover(DATA, skip_move=True)
+        assert "after the snapshot will be missing" in plan.summary
+        with pytest.raises(FailedPrecondition, match="not been confirmed"):
+            await world.transfer(failover(skip_move=True))
+        world.facts.may_lose = {each.name: each.backup_time_unix_ms for each in plan.volumes}
+        await world.transfer(failover(skip_move=True, snapshot_id=plan.snapshot_id))
+    assert states(world) == {old.node_id: DIVERGED, new.node_id: CURRENT}
+    assert serves(new)
 
 
 @pytest.mark.guarantee("a volume can have a standby")
@@ -225,13 +260,14 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
     async def interrupt(world: World, at: int) -> bool:
         source, target = nodes(world)
         steps = 0
+        elections: list[asyncio.Task[Any]] = []
 
         async def before_step() -> None:
             nonlocal steps
             if current(world).node_id == source.node_id:
                 steps += 1
                 if steps == at and victim == "leader":
-                    task.cancel()
+                    elections.append(asyncio.create_task(ops.ChangeLeader().run(world)))
                     await asyncio.sleep(1)
                 elif steps == at:
                     (source if victim == "source" else target).lose_power()
@@ -242,11 +278,10 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
         task = asyncio.create_task(world.transfer(failover(force=True)))
         await asyncio.wait([task])
         world.relays.before_step = lambda: asyncio.sleep(0)
-        has_failed = task.cancelled() or task.exception() is not None
-        with suppress(OrchError, asyncio.CancelledError):
+        has_failed = task.exception() is not None
+        with suppress(OrchError):
             task.result()
-        if victim == "leader":
-            await ops.ChangeLeader().run(world)
+        await asyncio.gather(*elections)
         source.connected = target.connected = True
         await asyncio.sleep(90)
         assert not locked_copies(world.store)
@@ -357,7 +392,7 @@ def test_the_stacks_status_lists_a_diverged_copy_that_was_renamed() -> None:
 @in_world
 async def test_a_node_that_counts_as_up_but_does_not_answer_may_still_be_serving(world: World) -> None:
     """That is the first seconds of a partition. Nobody knows what is on its disk."""
-    with patch.object(Transfer, "_listed", side_effect=[Unavailable("no answer")] * 2 + [[]] * 20):
+    with patch.object(Planner, "listed", side_effect=[Unavailable("no answer")] * 2 + [[]] * 20):
         plan = await world.api.volumes.plan_failover(DATA)
     assert "may still be serving" in plan.summary
 

@@ -10,7 +10,7 @@ from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.state import task_states
 from orch_manager.volumes.operations.planning import Plan, check_target
 from orch_proto.control_pb2 import RemoveRequest
-from orch_proto.objects_pb2 import Node, RemovedContainers, Task
+from orch_proto.objects_pb2 import Node, Operation, RemovedContainers, Task
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import FailedPrecondition
 from support.simulation.cluster import SimulatedCluster
@@ -42,7 +42,7 @@ async def test_a_stopped_container_prevents_a_move_of_its_volume(cluster: Simula
     await set_state(cluster, first, task_states.SHUTDOWN)
     other = next(node.id for node in cluster.store.all(Node) if node.id != first.node_id)
     with pytest.raises(FailedPrecondition, match="box cannot run on"):
-        check_target(cluster.store, Plan("cannot move", ("own",), first.node_id, other, force=True))
+        check_target(cluster.store, Plan("cannot move", ("own",), first.node_id, other, kind=Operation.KIND_MOVE))
     await set_state(cluster, first, task_states.RUNNING)
     assert [task.node_id for task in tasks(cluster, "box")] == [first.node_id]
 

@@ -9,6 +9,7 @@ import pytest
 from orch_manager.volumes.operations.planning import Plan, check_target, suitable_targets
 from orch_model.access.image_scope import ImageScope
 from orch_model.access.risks import is_safe_for_team
+from orch_proto.objects_pb2 import Operation
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from orch_runtime.capabilities import NUMBERS
@@ -77,8 +78,8 @@ async def test_a_move_names_the_teams_constraint(cluster: SimulatedCluster) -> N
     node = await start_database(cluster)
     await cluster.set_team(constraints=[f"node.id=={node}"])
     other = "node1" if node == "node0" else "node0"
-    with pytest.raises(FailedPrecondition, match=f"orch team update shop --constraint-rm 'node.id=={node}'"):
-        check_target(cluster.store, Plan("cannot move", ("shop_data",), node, other, force=False))
+    with pytest.raises(FailedPrecondition, match=f"orch team update shop --constraint-rm node.id=={node}"):
+        check_target(cluster.store, Plan("cannot move", ("shop_data",), node, other, kind=Operation.KIND_MOVE))
 
 
 @simulated

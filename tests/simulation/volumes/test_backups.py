@@ -28,14 +28,16 @@ from orch_proto.backups_pb2 import (
 )
 from orch_proto.control_pb2 import RemoveRequest, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
+from orch_proto.objects_pb2 import Operation
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
-from support.simulation.backup_harness import DATA, Harness, Nodes, with_target
+from support.simulation.backup_harness import DATA, Harness, willing_nodes, with_target
 from support.simulation.client_harness import client, virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.node_harness import DOWN_S
 from support.simulation.notification_harness import GOOD, Outside
+from support.simulation.operation_harness import transfer_outputs
 from support.simulation.team_harness import call_as
 from support.simulation.volume_harness import database
 
@@ -72,7 +74,7 @@ async def test_a_node_gets_no_password_for_a_volume_that_it_only_claims(harness:
     assert not [call for node, call in harness.calls if node == "node1" and name in str(call)]
     assert "orch volume create --node node1 shop_data-2" in harness.record(f"volumes/{name}").failure.advice
     with pytest.raises(FailedPrecondition, match="--node"):
-        check_default_target(store, Plan("cannot restore", (name,), "node1", "node1", force=True))
+        check_default_target(store, Plan("cannot restore", (name,), "node1", "node1", kind=Operation.KIND_RESTORE))
     await store.update(lambda write: record_created(write, name, "node1", has_data=True), reason="test")
     await harness.run(name)
     assert harness.count(SAVE, f"volumes/{name}") == 1
@@ -254,10 +256,9 @@ async def test_a_damaged_or_deleted_backup_is_not_passed_over_in_silence(harness
     await harness.run()
     harness.repositories[DATA].pop()
     harness.warning = "one is damaged"
-    api = harness.control.transfers
-    streams = Nodes(api.registry, api.broker)
-    restore = api.transfer(streams, VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="shop_data"))
-    warnings = [output.warning async for output in streams.run(restore.run(None))]
+    with willing_nodes():
+        outputs = await transfer_outputs(harness.cluster, VolumeTransfer(kind="KIND_RESTORE", name="shop_data"))
+    warnings = [output.warning for output in outputs]
     assert harness.warning in warnings
     assert any("is missing from the target" in each for each in warnings)
     request = ListBackupsRequest(repository=DATA)
@@ -434,13 +435,12 @@ async def test_a_new_volume_does_not_inherit_the_backup_of_a_removed_one(harness
 async def test_a_restore_or_an_import_makes_a_backup_due(harness: Harness) -> None:
     """The last backup has the data that was replaced. In recovery mode, the backup waits for `orch backup resume`."""
     await harness.protect(database(volume="shop_data"))
-    api = harness.control.transfers
     upload = AsyncMock(read=AsyncMock(return_value=TransferVolumeRequest(input={"end_of_data": True})))
 
     async def backups_after(kind: VolumeTransfer.Kind.ValueType) -> int:
-        streams = Nodes(api.registry, api.broker)
         request = VolumeTransfer(kind=kind, name="shop_data", force=True)
-        await streams.run_unattended(api.transfer(streams, request).run(upload))
+        with willing_nodes():
+            await transfer_outputs(harness.cluster, request, upload)
         await asyncio.sleep(10)
         return harness.count(SAVE)
 

@@ -11,9 +11,9 @@ import pytest
 from orch_manager.state.volumes.copies import record_created, record_found
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups.records import record_removal
-from orch_manager.volumes.operations import conversions, restores
+from orch_manager.volumes.operations import restores
+from orch_manager.volumes.operations.planner import Planner
 from orch_manager.volumes.operations.planning import suitable_targets
-from orch_manager.volumes.operations.transfer import Transfer
 from orch_manager.volumes.standbys.snapshots import Origin, new_snapshot_id, unneeded
 from orch_proto.backups_pb2 import SavedBackup
 from orch_proto.control_pb2 import VolumeTransfer
@@ -21,9 +21,10 @@ from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_PAUSE, NODE_ROLE_WORKER
 from orch_rpc.errors import FailedPrecondition
-from support.simulation.backup_harness import Harness, Nodes, with_target
+from support.simulation.backup_harness import Harness, willing_nodes, with_target
 from support.simulation.client_harness import client
 from support.simulation.cluster import SimulatedCluster
+from support.simulation.operation_harness import transfer_outputs
 from support.simulation.standby_harness import Pools, with_pools
 from support.simulation.volume_harness import database
 
@@ -43,10 +44,9 @@ async def restore(harness: Harness, name: str, *, new_name: str = "", target: st
 
 
 async def transfer(harness: Harness, request: VolumeTransfer) -> list[str]:
-    api = harness.control.transfers
-    streams = Nodes(api.registry, api.broker)
-    outputs = streams.run(api.transfer(streams, request).run(None))
-    return [output.transferred.target async for output in outputs if output.HasField("transferred")]
+    with willing_nodes():
+        outputs = await transfer_outputs(harness.cluster, request)
+    return [output.transferred.target for output in outputs if output.HasField("transferred")]
 
 
 @with_target
@@ -72,7 +72,7 @@ async def test_a_claim_of_an_empty_copy_gets_no_restore(harness: Harness) -> Non
 async def test_a_claim_of_the_new_name_gets_no_restore(harness: Harness) -> None:
     """The node learns the name when it is asked whether that is free, and lists it from then on."""
     await harness.set_target()
-    with patch.object(Transfer, "_nodes_with_data", AsyncMock(side_effect=[[], ["node1"]])):
+    with patch.object(Planner, "nodes_with_data", AsyncMock(side_effect=[[], ["node1"]])):
         assert await restore(harness, "shop_data", new_name="trial") == ["node0"]
 
 
@@ -80,7 +80,7 @@ async def test_a_claim_of_the_new_name_gets_no_restore(harness: Harness) -> None
 async def test_no_conversion_confirms_a_claim(harness: Harness) -> None:
     """The node lists the copy in the form that its policy does not ask for."""
     await harness.protect(database(volume=SLOTS, on="node2"))
-    with patch.object(conversions, "TransferStreams", Nodes):
+    with willing_nodes():
         await claim(harness.cluster, LocalVolume(name=CLAIMED, is_subvolume=True))
         await asyncio.sleep(120)
     assert not [call for node, call in harness.calls if node == "node1" and CLAIMED in str(call)]

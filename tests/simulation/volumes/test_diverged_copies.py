@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
-from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED, ORPHANED, STALE, forget
 from orch_manager.volumes.operations import planning
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer
-from orch_proto.node_pb2 import NodeCall, VolumeReport
+from orch_proto.node_pb2 import NodeCall
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_VOLUME
 from orch_rpc.errors import FailedPrecondition
+from support.simulation.backup_harness import willing_nodes
 from support.simulation.client_harness import client
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.node_harness import DOWN_S
+from support.simulation.operation_harness import transfer_outputs
 from support.simulation.volume_harness import copies, database, deploy, places, set_node2, simulated, tasks
 
 pytestmark = pytest.mark.slow
@@ -31,24 +30,13 @@ IMPORT, MOVE = VolumeTransfer.KIND_IMPORT, VolumeTransfer.KIND_MOVE
 REMOVAL = "orch volume rm --node node2 data"
 
 
-class WillingNodes(TransferStreams):
-    """Nodes that agree to every step of a transfer, so that only the leader protects a copy."""
-
-    @asynccontextmanager
-    async def open(self, *_arguments: Any) -> AsyncIterator[tuple[Any, VolumeReport]]:
-        end = AsyncMock()
-        end.step.return_value = end.reports.get.return_value = AsyncMock(size_bytes=1, fingerprint="same")
-        yield end, VolumeReport()
-
-
 async def transfer(
     cluster: SimulatedCluster, kind: Any, target: str, *, name: str = "data", source: str = "", force: bool = True
 ) -> str:
     """Runs a move or an import, by default with --force. Returns everything that the client is told."""
-    api = cluster.manager.control.transfers
-    streams = WillingNodes(api.registry, api.broker)
     request = VolumeTransfer(kind=kind, name=name, source=source, target=target, force=force)
-    return "".join([str(output) async for output in streams.run(api.transfer(streams, request).run(AsyncMock()))])
+    with willing_nodes(is_empty=False):  # so that only the leader protects a copy
+        return "".join(map(str, await transfer_outputs(cluster, request, AsyncMock())))
 
 
 async def call_node2(cluster: SimulatedCluster, **call: Any) -> NodeCall:
@@ -275,10 +263,10 @@ async def test_moves_and_imports_are_events(cluster: SimulatedCluster) -> None:
         await transfer(cluster, kind, target)
     events = cluster.manager.control.events.events(control.EventsRequest(min_level=control.EVENT_LEVEL_CHANGE))
     assert [describe_event(event) async for event in events if event.kind == OBJECT_KIND_VOLUME] == [
-        "moved: from node2 to node1",
-        "imported: to node1",
-        "imported: to node2",
-        "was marked as diverged: its copy on node1 may have data that no other has",
+        "moved by local: from node2 to node1",
+        "imported by local: to node1",
+        "imported by local: to node2",
+        "was marked as diverged by local: its copy on node1 may have data that no other has",
     ]
 
 

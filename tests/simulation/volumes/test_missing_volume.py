@@ -6,9 +6,11 @@ import asyncio
 
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes.operations import locks
 from orch_manager.volumes.operations.planning import Plan
-from orch_proto.objects_pb2 import Task
+from orch_proto.objects_pb2 import Operation, Task
 from support.simulation.cluster import SimulatedCluster
+from support.simulation.operation_harness import manual_operation
 from support.simulation.volume_harness import simulated, tasks
 
 
@@ -24,10 +26,9 @@ async def test_a_restore_ends_the_backoff_of_rejected_tasks(cluster: SimulatedCl
         transaction.update(task)
 
     await cluster.store.update(reject, reason="test")
-    volume_locks = cluster.manager.control.transfers.volume_locks
-    plan = Plan("cannot restore", ("data",), "node2", "node2", force=True, is_import=True)
-    with volume_locks.operation() as operation_id:
-        await volume_locks.take(plan, operation_id)
-        await volume_locks.switch(plan, operation_id, is_source_empty=False)
+    plan = Plan("cannot restore", ("data",), "node2", "node2", kind=Operation.KIND_RESTORE, force=True)
+    async with manual_operation(cluster, "data") as operation:
+        await operation.take(plan)
+        await operation.write(locks.switch, plan)
     await asyncio.sleep(5)
     assert [task.status.state for task in tasks(cluster)] == [task_states.RUNNING]

@@ -23,6 +23,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
 from support.simulation.client_harness import client
 from support.simulation.cluster import service as service_spec
+from support.simulation.operation_harness import manual_operation
 from support.simulation.standby_harness import PERIOD_S, Pools, with_pools
 from support.simulation.volume_harness import database
 
@@ -188,7 +189,8 @@ async def test_a_move_interrupts_a_copy(pools: Pools) -> None:
     pools.full_s = 3600
     await pools.deploy()
     assert pools.sending
-    async with asyncio.timeout(100), pools.cluster.manager.control.transfers.snapshot_locks.hold("", ["data"]):
+    snapshots = pools.cluster.manager.control.transfers.snapshot_locks
+    async with asyncio.timeout(100), manual_operation(pools.cluster, "data"), snapshots.take_over(["data"]):
         pools.full_s = 1
         await asyncio.sleep(90)
         assert (pools.sending, pools.count(TAKE)) == (0, 1)

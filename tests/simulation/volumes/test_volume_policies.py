@@ -33,6 +33,7 @@ from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from support.simulation.cluster import SimulatedCluster, stack
 from support.simulation.node_harness import DOWN_S, node, running_cluster
+from support.simulation.operation_harness import transfer_outputs
 from support.simulation.reports import snapshot
 from support.simulation.team_harness import TEAM_MEMBER, call_as
 from support.simulation.virtual_time import run
@@ -121,7 +122,7 @@ class Harness:
 
 def with_harness(scenario: Callable[[Harness], Awaitable[None]]) -> Callable[[], None]:
     async def whole() -> None:
-        with patch("orch_manager.server.process.keep_standbys", AsyncMock()):
+        with patch("orch_manager.server.process.keep_standbys", lambda _: asyncio.Future()):
             harness = Harness(await running_cluster(1, stack(database(on="node2")), nodes=3))
             await harness.deploy(shop(data={}))
             with patch.object(TransferStreams, "open", harness.open):
@@ -171,10 +172,8 @@ async def test_a_failure_stops_the_tasks_at_most_once(harness: Harness) -> None:
     assert "differs from the original" in problem.cause
     assert "orch volume move data node2" in problem.advice
     assert (harness.task_id(), harness.copy().is_subvolume) == (task_id, False)
-    api = harness.cluster.manager.control.transfers
-    streams = TransferStreams(api.registry, api.broker)
     request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node2")
-    assert [each async for each in streams.run(api.transfer(streams, request).run(None))]
+    assert await transfer_outputs(harness.cluster, request)
     assert harness.copy().is_subvolume
     assert not await harness.problems()
 

@@ -31,19 +31,18 @@ from orch_proto.objects_pb2 import Volume
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_STARTED, MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from support.simulation.agents import Behaviour
-from support.simulation.backup_harness import Nodes
+from support.simulation.backup_harness import willing_nodes
 from support.simulation.cluster import SimulatedCluster, service
 from support.simulation.node_harness import DOWN_S
+from support.simulation.operation_harness import transfer_outputs
 from support.simulation.volume_harness import copies, database, deploy, places, simulated, tasks
 
 PAIR = ("data", "wal")
 
 
 async def outputs_of(cluster: SimulatedCluster, request: VolumeTransfer, *unreachable: str) -> list[RelayOutput]:
-    api = cluster.manager.control.transfers
-    streams = Nodes(api.registry, api.broker)
-    streams.unreachable = unreachable
-    outputs = [output async for output in streams.run(api.transfer(streams, request).run(None))]
+    with willing_nodes(*unreachable):
+        outputs = await transfer_outputs(cluster, request)
     await asyncio.sleep(5)
     return outputs
 
@@ -232,8 +231,8 @@ async def test_a_restore_is_an_event_with_the_time_of_its_data(cluster: Simulate
     await restore(cluster, [saved()], target="node1")
     events = cluster.manager.control.events.events(EventsRequest(min_level=EVENT_LEVEL_CHANGE))
     assert [describe_event(event) async for event in events if event.action in ("restored", "imported")] == [
-        "restored: on node2, as of 1970-01-01T00:00:01Z",
-        "restored: on node1, as of 1970-01-01T00:00:01Z",
+        "restored by local: on node2, as of 1970-01-01T00:00:01Z",
+        "restored by local: on node1, as of 1970-01-01T00:00:01Z",
     ]
 
 

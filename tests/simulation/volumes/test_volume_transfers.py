@@ -6,27 +6,25 @@ import asyncio
 
 import pytest
 
-from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import CURRENT, STALE, copies_of, forget, record_created, record_found
-from orch_manager.volumes.operations import planning
-from orch_manager.volumes.operations.archives import Import
-from orch_manager.volumes.operations.locks import VolumeLocks
+from orch_manager.volumes.operations import locks, planning
 from orch_manager.volumes.operations.planning import Plan
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.objects_pb2 import Operation, Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, RESTART_CONDITION_NONE
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from support.simulation.cluster import MIB, SimulatedCluster
+from support.simulation.operation_harness import manual_operation
 from support.simulation.volume_harness import database, deploy, places, simulated, tasks
 
-MOVE = Plan("cannot move", ("data",), "node2", "node1", force=False)
+MOVE = Plan("cannot move", ("data",), "node2", "node1", kind=Operation.KIND_MOVE)
 
 
-def volume_locks(cluster: SimulatedCluster) -> VolumeLocks:
-    return cluster.manager.control.transfers.volume_locks
+def import_on(node: str, volume: str = "data") -> Plan:
+    return Plan("cannot import", (volume,), node, node, kind=Operation.KIND_IMPORT, force=True)
 
 
 def states(cluster: SimulatedCluster, volume: str = "data") -> dict[str, int]:
@@ -39,9 +37,11 @@ def running(cluster: SimulatedCluster) -> list[tuple[str, str]]:
 
 
 async def move(cluster: SimulatedCluster) -> None:
-    with volume_locks(cluster).operation() as operation:
-        for step in (volume_locks(cluster).take, volume_locks(cluster).prepare_switch, volume_locks(cluster).switch):
-            await step(MOVE, operation)
+    async with manual_operation(cluster, "data") as operation:
+        await operation.take(MOVE)
+        await asyncio.sleep(5)
+        for step in (locks.prepare_switch, locks.switch):
+            await operation.write(step, MOVE)
             await asyncio.sleep(5)
 
 
@@ -58,13 +58,13 @@ async def test_every_kind_of_task_stops_and_follows_the_data(cluster: SimulatedC
     names = sorted(["shop_db", *(spec.annotations.name for spec in (job, service))])
     assert running(cluster) == [(name, "node2") for name in names]
     versions = [each.spec_version for each in cluster.store.all(Service)]
-    with volume_locks(cluster).operation() as operation:
-        await volume_locks(cluster).take(MOVE, operation)
+    async with manual_operation(cluster, "data") as operation:
+        await operation.take(MOVE)
         await asyncio.sleep(600)
         assert not running(cluster)
         assert "is being moved" in tasks(cluster)[0].status.message
-        await volume_locks(cluster).prepare_switch(MOVE, operation)
-        await volume_locks(cluster).switch(MOVE, operation)
+        await operation.write(locks.prepare_switch, MOVE)
+        await operation.write(locks.switch, MOVE)
     await asyncio.sleep(5)
     assert running(cluster) == [(name, "node1") for name in names]
     assert states(cluster) == {"node1": CURRENT, "node2": STALE}
@@ -75,11 +75,11 @@ async def test_every_kind_of_task_stops_and_follows_the_data(cluster: SimulatedC
 @simulated
 async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> None:
     """What the target may have received by then is stale, and a second move has to wait for the first."""
-    with volume_locks(cluster).operation() as operation:
-        await volume_locks(cluster).take(MOVE, operation)
-        with volume_locks(cluster).operation() as other, pytest.raises(FailedPrecondition, match="is being moved"):
-            await volume_locks(cluster).take(MOVE, other)
-        await volume_locks(cluster).prepare_switch(MOVE, operation)
+    async with manual_operation(cluster, "data") as operation:
+        await operation.take(MOVE)
+        with pytest.raises(FailedPrecondition, match="is moving data"):
+            await manual_operation(cluster, "data").__aenter__()
+        await operation.write(locks.prepare_switch, MOVE)
     await cluster.converge(within_s=5)
     assert places(cluster) == ["node2"]
     assert states(cluster) == {"node1": STALE, "node2": CURRENT}
@@ -88,14 +88,14 @@ async def test_a_failed_move_gives_the_copy_back(cluster: SimulatedCluster) -> N
 @simulated
 async def test_a_new_leader_releases_the_locks_of_the_old_one(cluster: SimulatedCluster) -> None:
     """The tasks start again without a command, an unfinished import leaves no record, and a late switch fails."""
-    with volume_locks(cluster).operation() as operation:
-        await volume_locks(cluster).take(MOVE, operation)
-        await volume_locks(cluster).take(Plan("cannot import", ("new",), "node0", "node0", force=False), operation)
+    async with manual_operation(cluster, "data") as operation:
+        await operation.take(MOVE)
+        await operation.take(import_on("node0", "new"))
         await cluster.stop()
         await cluster.start()
         await cluster.converge(within_s=10)
         with pytest.raises(FailedPrecondition, match="the leader has changed"):
-            await volume_locks(cluster).switch(MOVE, operation)
+            await operation.write(locks.switch, MOVE)
     assert places(cluster) == ["node2"]
     assert not states(cluster, "new")
 
@@ -105,11 +105,9 @@ async def test_an_import_is_refused_if_the_data_has_left_during_the_upload(clust
     """It would otherwise succeed with a copy that nothing uses. The same holds if the volume was new."""
     await move(cluster)
     for node in ("node2", "node0"):
-        with (
-            volume_locks(cluster).operation() as operation,
-            pytest.raises(FailedPrecondition, match="repeat the command"),
-        ):
-            await volume_locks(cluster).take(Plan("cannot import", ("data",), node, node, force=True), operation)
+        async with manual_operation(cluster, "data") as operation:
+            with pytest.raises(FailedPrecondition, match="repeat the command"):
+                await operation.take(import_on(node))
 
 
 @simulated
@@ -130,8 +128,8 @@ async def test_a_task_that_may_run_anywhere_follows_a_move(cluster: SimulatedClu
     spec = database()
     spec.task.placement.ignore_volume_location = True
     await deploy(cluster, spec)
-    with volume_locks(cluster).operation() as operation:
-        await volume_locks(cluster).take(MOVE, operation)
+    async with manual_operation(cluster, "data") as operation:
+        await operation.take(MOVE)
         await asyncio.sleep(5)
     await asyncio.sleep(5)
     assert running(cluster) == [("shop_db", "node2")]
@@ -146,11 +144,9 @@ async def test_a_move_lets_a_polling_proxy_notice(cluster: SimulatedCluster) -> 
     spec.annotations.labels["traefik.enable"] = "true"
     await deploy(cluster, spec)
     assert places(cluster) == ["node2", "node0"]
-    with volume_locks(cluster).operation() as operation:
+    async with manual_operation(cluster, "data") as operation:
         for node, awaits_proxy in (("node2", True), ("node0", False)):
-            ((old, _),) = await volume_locks(cluster).take(
-                Plan("cannot import", ("data",), node, node, force=True), operation
-            )
+            ((old, _),) = await operation.take(import_on(node))
             assert (cluster.store.get(Task, old.id) or old).awaits_proxy == awaits_proxy
 
 
@@ -167,6 +163,17 @@ async def test_the_tasks_must_fit_on_the_target(cluster: SimulatedCluster) -> No
     with pytest.raises(FailedPrecondition, match="insufficient memory"):
         planning.check_target(cluster.store, MOVE)
     assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node2") == ["node0"]
+
+
+@simulated
+async def test_advice_quotes_a_constraint_for_the_shell(cluster: SimulatedCluster) -> None:
+    """A team writes the constraint, and an administrator pastes the command."""
+    spec = database(replicas=0)
+    spec.task.placement.constraints.append("node.labels.disk==$(id)")
+    await deploy(cluster, spec)
+    with pytest.raises(FailedPrecondition) as refusal:
+        planning.check_target(cluster.store, MOVE)
+    assert "--label-add 'disk=$(id)' node1" in refusal.value.advice
 
 
 @simulated
@@ -200,12 +207,11 @@ async def test_a_node_cannot_attract_the_backup_of_a_service_that_excludes_it(cl
     """It only has to report a copy. An import goes there only if the user names the node."""
     await cluster.store.update(lambda write: record_found(write, "node1", LocalVolume(name="vault")), reason="test")
     await deploy(cluster, database(replicas=0), database("vault", volume="vault", replicas=0, on="node0"))
-    api = cluster.manager.control.transfers
-    transfer = Import(api._parts, TransferStreams(api.registry, api.broker), VolumeTransfer(name="vault"))
+    request = VolumeTransfer(kind=VolumeTransfer.KIND_IMPORT, name="vault")
     with pytest.raises(FailedPrecondition, match="where shop_vault may not run"):
-        await transfer._plan_import("", "")
-    transfer._request.target = "node1"
-    assert (await transfer._plan_import("", "node1")).target == "node1"
+        await cluster.manager.control.transfers.preview(request)
+    request.target = "node1"
+    assert (await cluster.manager.control.transfers.preview(request)).volumes[0].target == "node1"
 
 
 @simulated

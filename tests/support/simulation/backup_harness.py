@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -27,18 +27,22 @@ DATA = "volumes/shop_data"
 _SAVING = (BackupCall.STEP_SAVE_VOLUMES, BackupCall.STEP_SAVE_STATE, BackupCall.STEP_SAVE_IMAGE)
 
 
-class Nodes(TransferStreams):
-    """Nodes that agree to every step, unless they are unreachable."""
-
-    unreachable: Collection[str] = ()
+@contextmanager
+def willing_nodes(*unreachable: str, is_empty: bool = True) -> Iterator[None]:
+    """Lets the nodes agree to every step of a transfer, unless they are unreachable."""
 
     @asynccontextmanager
-    async def open(self, what: str, node_id: str, _call: RelayCall) -> AsyncIterator[tuple[Any, VolumeReport]]:
-        if node_id in self.unreachable:
+    async def open_end(
+        _streams: Any, what: str, node_id: str, _call: RelayCall
+    ) -> AsyncIterator[tuple[Any, VolumeReport]]:
+        if node_id in unreachable:
             raise Unavailable(what, f"node {node_id} is unreachable")
         end = AsyncMock()
-        end.step.return_value = end.reports.get.return_value = VolumeReport(fingerprint="same")
-        yield end, VolumeReport(is_empty=True)
+        end.step.return_value = end.reports.get.return_value = VolumeReport(size_bytes=1, fingerprint="same")
+        yield end, VolumeReport(is_empty=is_empty)
+
+    with patch.object(TransferStreams, "open", open_end):
+        yield
 
 
 class Harness:

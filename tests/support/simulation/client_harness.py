@@ -51,7 +51,12 @@ def client(cluster: Cluster) -> orch.Client:
     connection = cast("Any", SimpleNamespace(control=_Control(cluster), on_notice=print))
     connection.allowing_stale = lambda: connection
     handles = {"services": orch.Services, "stacks": orch.Stacks, "nodes": orch.Nodes, "containers": orch.Containers}
-    handles |= {"jobs": orch.Jobs, "cluster": orch.ClusterHandle, "volumes": orch.Volumes}
+    handles |= {
+        "jobs": orch.Jobs,
+        "cluster": orch.ClusterHandle,
+        "volumes": orch.Volumes,
+        "operations": orch.Operations,
+    }
     return cast("orch.Client", SimpleNamespace(**{name: handle(connection) for name, handle in handles.items()}))
 
 

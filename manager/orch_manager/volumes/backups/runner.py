@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
-from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 from orch_manager import background
 from orch_manager.clock import Clock
-from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.errors import translate_errors
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import settings_of
 from orch_manager.state.volumes.copies import usable_copies
@@ -64,7 +62,6 @@ class BackupRunner:
         self._store = store
         self._operations = operations
         self._clock = clock
-        self._is_running = False
         self._tasks: set[asyncio.Task[None]] = set()
         #: The repositories whose scheduled backup is running, or waits for its turn.
         self._started: set[str] = set()
@@ -72,7 +69,6 @@ class BackupRunner:
 
     async def run(self) -> None:
         """Runs the schedules until it is cancelled. It is idle until the cluster has a backup target."""
-        self._is_running = True
         self._operations.known_states = ()
         try:
             with closing(self._store.signal(BackupSettings)) as signal:
@@ -84,24 +80,10 @@ class BackupRunner:
                 group.create_task(self._watch(), name="backup-changes")
                 await background.repeat("backups", self._step, self._wake, pause_s=_PAUSE_S)
         finally:
-            self._is_running = False
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
             self._started.clear()
-
-    def start(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
-        """Starts work that ends with this manager's leadership. It runs as the leader, and not as the caller.
-
-        Raises:
-            LeaderRequired: this manager does not lead.
-        """
-        if not self._is_running:
-            raise LeaderRequired(what)
-        task = asyncio.create_task(work(), name="backup", context=contextvars.Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def _watch(self) -> None:
         with self._store.watch(*_WORTH_SAVING, BackupRecord) as watch:
@@ -136,7 +118,9 @@ class BackupRunner:
                 wait_ms = min(wait_ms, due_ms - now_ms)
             elif not self._must_wait(record):
                 self._started.add(repository)
-                self.start("cannot start a backup", partial(self._save, repository))
+                task = asyncio.create_task(self._save(repository), name="backup")
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
         return wait_ms
 
     def _must_wait(self, record: BackupRecord) -> bool:

@@ -1,30 +1,32 @@
 """Gives a copy the form that its policy asks for: a btrfs subvolume, or a plain directory.
 
-A conversion is a move to the same node. The leader retries one that fails while the tasks still run. One that has
-stopped them is marked on the copy, so that not even another leader stops them again: a person has to ask for it.
+A conversion copies the data like a move, but on the same node. The leader retries a conversion that fails while the
+tasks still run. Once it has stopped the tasks, it marks the copy, so that no leader stops them a second time. A person
+must then ask for the next attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack, aclosing, closing, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.errors import translate_errors
-from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state import task_states
 from orch_manager.state.volumes.btrfs import btrfs_copies, needs_conversion
-from orch_manager.state.volumes.copies import DIVERGED, actual_state, copy_on, record_form
+from orch_manager.state.volumes.copies import copy_on, record_form
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.operations import planning
-from orch_manager.volumes.operations.moves import Move
+from orch_manager.volumes.operations.execution import Execution, start_operation
+from orch_manager.volumes.operations.moves import check_move, copy_archives, no_current_copy, prepare_move
+from orch_manager.volumes.operations.planner import LeaderParts, Planner
 from orch_manager.volumes.operations.planning import Plan
-from orch_manager.volumes.operations.transfer import LeaderParts
 from orch_model.services.modes import is_standalone, is_stopped
 from orch_model.services.rollouts import release_phase
 from orch_model.volumes.protection import pool_problem
@@ -36,6 +38,7 @@ from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_IN_PROGRESS,
     ROLLOUT_PHASE_MONITORING,
     Node,
+    Operation,
     Service,
     Volume,
     VolumeCopy,
@@ -62,100 +65,108 @@ def is_conversion(reader: StoreReader, request: VolumeTransfer) -> bool:
     return len(node_ids) == 1 and copy is not None and needs_conversion(reader, copy)
 
 
-class Conversion(Move):
-    """Converts a copy, and those that the same tasks need, so that they stop only once."""
+async def plan_conversion(planner: Planner) -> Plan:
+    """Plans the conversion of a copy and of those that the same tasks need, so that the tasks stop only once."""
+    name, node_id = planner.request.name, planner.target
+    planner.what = f"cannot convert volume {name}"
+    names = await planner.read(planning.volumes_to_move, name, node_id)
+    await planner.check_access(names, node_id)
+    copies = [
+        copy
+        for copy in _copies(planner.store, names, node_id)
+        if needs_conversion(planner.store, copy) and (copy.volume == name or not _awaits_person(copy))
+    ]
+    volumes = tuple(copy.volume for copy in copies[:_AT_ONCE])
+    plan = Plan(planner.what, volumes, node_id, node_id, kind=Operation.KIND_CONVERT, force=True)
+    await planner.read(_check_node, plan, copies[:_AT_ONCE])
+    await check_move(planner, plan)
+    return plan
 
-    #: The volumes for which it has stopped the tasks.
-    _marked: Sequence[str] = ()
 
-    async def _run(self, context: Any, source: str, target: str) -> None:
-        del context, source
-        name, node_id = self._request.name, target
-        self._what = f"cannot convert volume {name}"
-        copies = await self._pending(name, node_id)
-        if not copies:
-            return
-        plan = Plan(self._what, tuple(copy.volume for copy in copies), node_id, node_id, force=True)
-        await self._read(_check_node, plan, copies)
-        with self._volume_locks.operation() as operation_id:
-            async with AsyncExitStack() as stack:
-                plan, ends = await self._open_move(stack, plan, [node_id])  # it checks the room
-                await self._read(self._check_moment, plan, copies)  # measuring a large volume takes a while
-                replaced = await self._volume_locks.take(plan, operation_id)
-                self._marked = plan.volumes
-                interrupted = LastingFailure(why="it was interrupted", advice="its data is unchanged")
-                await self._record_failure(interrupted)
-                self._streams.say(f"Converting {', '.join(plan.volumes)} on {self._name(node_id)}")
-                replaced += await self._stop_mounting_tasks(plan, operation_id)
-                sizes = {copy.volume: await self._copy(plan, copy) for copy in ends.copies}
-                await self._switch(plan, operation_id, [copy.writer for copy in ends.copies])
-        await self._finish(plan, sizes, replaced)
+async def execute_conversion(execution: Execution, plan: Plan) -> None:
+    """Stops the tasks, copies each volume into its new form on the same node, and switches to the new copies."""
+    planner = execution.planner
+    copies = await _unconverted(execution, plan)
+    if not copies:
+        return
+    plan = replace(plan, volumes=tuple(copy.volume for copy in copies))
+    async with AsyncExitStack() as stack:
+        plan, prepared = await prepare_move(execution, stack, plan)
+        await planner.read(_check_before_stop, plan, copies, execution.forms)
+        await execution.lock(plan)
+        # The failure is recorded in advance, in case this leader does not live to record it. The switch clears it.
+        interrupted = LastingFailure(why="it was interrupted", advice="its data is unchanged", code=_STOPPED_TASKS)
+        await execution.write(plan, partial(_record_failure, plan.volumes, plan.source, interrupted))
+        execution.streams.say(f"Converting {', '.join(plan.volumes)} on {planner.node_name(plan.source)}")
+        await execution.stop_mounting_tasks(plan)
+        sizes = await copy_archives(execution, plan, prepared)
+        await execution.switch(plan, list(prepared.writers.values()))
+    await execution.finish(plan, sizes)
 
-    async def _pending(self, name: str, node_id: str) -> list[VolumeCopy]:
-        """Returns the copies to convert. One that its node has converted already only needs its record."""
-        names = await self._read(planning.volumes_to_move, name, node_id)
-        await self._check_access(names, node_id)
-        pending = []
-        for copy in filter(None, (copy_on(self._store, each, node_id) for each in names)):
-            if not needs_conversion(self._store, copy) or (copy.volume != name and _awaits_person(copy)):
-                continue
-            listed = await self._listed(copy.volume, node_id)
-            if not listed or actual_state(self._store, node_id, listed[0]) == DIVERGED:
-                raise self._no_current_copy(node_id)
-            if listed[0].is_subvolume == copy.is_subvolume:
-                pending.append(copy)
-                continue
-            write = partial(record_form, stored=copy, is_subvolume=listed[0].is_subvolume)
-            with translate_errors(self._what):
-                await self._store.update(write, reason="convert volume")
-        return pending[:_AT_ONCE]
 
-    def _check_moment(self, reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
-        """Checks once more, just before the tasks stop."""
-        _check_node(reader, plan, copies)
-        for before in copies:
-            copy = copy_on(reader, before.volume, plan.source) or VolumeCopy()
-            changes_form = self._forms[before.volume] != copy.is_subvolume
-            if copy.generation != before.generation or not changes_form or not needs_conversion(reader, copy):
-                raise FailedPrecondition(plan.what, "its data or its policy has changed meanwhile")
-            if service := next(_releasing(reader, copy), None):
-                why = f"a release of {service.spec.annotations.name} is in progress"
-                raise FailedPrecondition(plan.what, why, "let it finish, or roll it back")
+def _copies(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[VolumeCopy]:
+    return list(filter(None, (copy_on(reader, name, node_id) for name in volumes)))
 
-    async def _record_failure(self, failure: LastingFailure) -> None:
-        failure.code = _STOPPED_TASKS if self._marked else ""
-        node_id = resolve(self._store, Node, self._request.target).id
 
-        def write(transaction: Transaction) -> None:
-            for name in self._marked or [self._request.name]:
-                stored = copy_on(transaction, name, node_id)
-                if stored is None or not needs_conversion(transaction, stored):
-                    continue
-                copy = copy_of(stored)
-                copy.conversion_failure.CopyFrom(failure)
-                copy.conversion_failure.code = failure.code or stored.conversion_failure.code
-                since_ms = stored.conversion_failure.since_unix_ms
-                copy.conversion_failure.since_unix_ms = since_ms or transaction.now_unix_ms
-                if copy != stored:
-                    transaction.update(copy)
+async def _unconverted(execution: Execution, plan: Plan) -> list[VolumeCopy]:
+    """Returns the copies that still have their old form on the disk, and corrects the records of the others."""
+    unconverted = []
+    for copy in _copies(execution.store, plan.volumes, plan.source):
+        listed = await execution.planner.listed(copy.volume, plan.source)
+        if not listed:
+            raise no_current_copy(execution.planner, plan.source)
+        if listed[0].is_subvolume == copy.is_subvolume:
+            unconverted.append(copy)
+        else:
+            await execution.write(plan, partial(record_form, stored=copy, is_subvolume=listed[0].is_subvolume))
+    return unconverted
 
-        with translate_errors(self._what):
-            await self._store.update(write, reason="convert volume")
 
-    async def run_for_leader(self) -> bool:
-        """Converts without a client, and records a failure. Returns whether it has succeeded."""
-        try:
-            with CancellationGuard():
-                async with aclosing(self._streams.run(self.run(None))) as outputs:
-                    async for output in outputs:
-                        if output.warning:
-                            _log.warning("volume.conversion_warning", volume=self._request.name, reason=output.warning)
-        except OrchError as error:
-            _log.warning("volume.conversion_failed", volume=self._request.name, reason=error)
-            with suppress(OrchError):
-                await self._record_failure(LastingFailure(why=error.why, advice=error.advice))
-            return False
-        return True
+def _check_before_stop(
+    reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy], forms: Mapping[str, bool]
+) -> None:
+    """Checks that the conversion is still wanted and harmless, because measuring a large volume takes a while."""
+    _check_node(reader, plan, copies)
+    for before in copies:
+        copy = copy_on(reader, before.volume, plan.source) or VolumeCopy()
+        changes_form = forms[before.volume] != copy.is_subvolume
+        if copy.generation != before.generation or not changes_form or not needs_conversion(reader, copy):
+            raise FailedPrecondition(plan.what, "its data or its policy has changed meanwhile")
+        if service := next(_releasing(reader, copy), None):
+            why = f"a release of {service.spec.annotations.name} is in progress"
+            raise FailedPrecondition(plan.what, why, "let it finish, or roll it back")
+
+
+def _record_failure(volumes: Sequence[str], node_id: str, failure: LastingFailure, transaction: Transaction) -> None:
+    """Records why copies are not converted. An earlier failure keeps its time, and its mark that tasks were stopped."""
+    for stored in _copies(transaction, volumes, node_id):
+        copy = copy_of(stored)
+        copy.conversion_failure.CopyFrom(failure)
+        copy.conversion_failure.code = failure.code or stored.conversion_failure.code
+        copy.conversion_failure.since_unix_ms = stored.conversion_failure.since_unix_ms or transaction.now_unix_ms
+        if copy != stored and needs_conversion(transaction, stored):
+            transaction.update(copy)
+
+
+async def _convert(leader: LeaderParts, copy: VolumeCopy) -> bool:
+    """Converts a copy on the leader's own initiative. Returns whether that has succeeded, and records a failure."""
+    planner = Planner(leader, VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=copy.volume, target=copy.node_id))
+    volumes: Sequence[str] = [copy.volume]
+    try:
+        with CancellationGuard():
+            plan = await planner.plan(plan_conversion)
+            volumes = plan.volumes
+            run = await start_operation(planner, plan, execute_conversion)
+            await run.wait()
+    except OrchError as error:
+        _log.warning("volume.conversion_failed", volume=copy.volume, reason=error)
+        failure = LastingFailure(why=error.why, advice=error.advice)
+        with suppress(OrchError), translate_errors(planner.what):
+            await planner.store.update(
+                partial(_record_failure, volumes, copy.node_id, failure), reason="convert volume"
+            )
+        return False
+    return True
 
 
 def _check_node(reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
@@ -184,7 +195,7 @@ def _releasing(reader: StoreReader, copy: VolumeCopy) -> Iterator[Service]:
 
 
 class Conversions:
-    """The leader's loop. It converts one copy at a time."""
+    """The leader service that converts the copies whose form differs from their policy, one after another."""
 
     def __init__(self, leader: LeaderParts) -> None:
         self._leader = leader
@@ -220,9 +231,7 @@ class Conversions:
             may_begin = partial(_may_begin, store, copy.id)
             if clock.monotonic_s() < due_s or not await store.read_in_thread("", may_begin):
                 continue
-            request = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=copy.volume, target=copy.node_id)
-            streams = TransferStreams(self._leader.registry, self._leader.broker)
-            if not await Conversion(self._leader, streams, request).run_for_leader():
+            if not await _convert(self._leader, copy):
                 delay_s = min(5 * 2 ** min(failures, 16), defaults.CONVERSION_RETRY_MS / 1000)
                 self._retries[copy.id] = failures + 1, clock.monotonic_s() + delay_s
         return bool(pending or settled)
@@ -242,6 +251,8 @@ def _survey(reader: StoreReader) -> tuple[list[VolumeCopy], list[VolumeCopy]]:
 
 def _may_begin(reader: StoreReader, copy_id: str) -> bool:
     copy = reader.get(VolumeCopy, copy_id)
-    if copy is None or copy.HasField("lock") or not needs_conversion(reader, copy) or _awaits_person(copy):
+    if copy is None or reader.find(Operation, locks=copy.volume):
+        return False
+    if not needs_conversion(reader, copy) or _awaits_person(copy):
         return False
     return task_states.node_is_up(reader.get(Node, copy.node_id)) and not any(_releasing(reader, copy))

@@ -1,17 +1,18 @@
-"""Switches volumes to their standby: a restore from its snapshot, or a move if their node answers. See decision 108."""
+"""Switches volumes to their standby. See decision 108.
+
+If the volumes' node still has their data, that is a move, which loses nothing. Otherwise the standby's snapshot is
+promoted, and the writes since that snapshot are missing.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from enum import Enum, auto
-from typing import Any
+from functools import partial
 
-from orch_manager.errors import translate_errors
-from orch_manager.relay.transfer_streams import TransferStreams
-from orch_manager.state.task_states import node_is_up
-from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, known_state, node_name
+from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, copy_on, known_state, node_name
 from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
@@ -19,37 +20,48 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.groups import volume_group
 from orch_manager.volumes.operations import planning
-from orch_manager.volumes.operations.moves import Move
+from orch_manager.volumes.operations.execution import Execution, require_consent, start_operation
+from orch_manager.volumes.operations.moves import execute_move, plan_move_between
+from orch_manager.volumes.operations.planner import LeaderParts, Planner
 from orch_manager.volumes.operations.planning import Plan
-from orch_manager.volumes.operations.transfer import LeaderParts
 from orch_manager.volumes.standbys.sending import list_snapshots
 from orch_manager.volumes.standbys.snapshots import origin_of
 from orch_model.backups.repositories import repository_of
 from orch_model.backups.times import backup_time
 from orch_model.services.modes import is_standalone
-from orch_proto.control_pb2 import RestorePlan, VolumeTransfer
-from orch_proto.node_pb2 import TransferredVolume, VolumeWriteCall
-from orch_proto.objects_pb2 import Node, VolumeCopy, VolumeStandby
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError
+from orch_proto.control_pb2 import VolumeTransfer
+from orch_proto.node_pb2 import VolumeWriteCall
+from orch_proto.objects_pb2 import Node, Operation, VolumeCopy, VolumeStandby
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, SourceUnreadable
 
 
-async def fail_over(parts: LeaderParts, volume: str, *, snapshot_id: str = "") -> list[TransferredVolume]:
-    """Switches a volume's group to its standby without a client, and does not wait for the tasks to start.
+async def fail_over(leader: LeaderParts, volume: str, snapshot_id: str) -> None:
+    """Fails a volume's group over on the leader's own initiative, and does not wait for the tasks to start.
 
     Args:
-        parts: the leader.
+        leader: the manager's parts.
         volume: any volume of the group.
-        snapshot_id: accept only this snapshot.
+        snapshot_id: the only snapshot that may be promoted.
 
     Raises:
-        OrchError: the tasks could not run there, or the failover was interrupted.
+        OrchError: the tasks could not run on the standby's node, or the failover was interrupted.
     """
-    request = VolumeTransfer(
-        kind=VolumeTransfer.KIND_FAILOVER, name=volume, snapshot_id=snapshot_id, force=not snapshot_id
-    )
-    streams = TransferStreams(parts.registry, parts.broker)
-    async with aclosing(streams.run(_Unattended(parts, streams, request).run(None))) as outputs:
-        return [output.transferred async for output in outputs if output.HasField("transferred")]
+
+    async def attempt(*, skip_move: bool) -> None:
+        request = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=volume, snapshot_id=snapshot_id)
+        request.skip_move = skip_move
+        planner = Planner(leader, request)
+        plan = await planner.plan(plan_failover)
+        if plan.kind == Operation.KIND_FAILOVER and (found := await planner.read(obstacles, plan)):
+            raise FailedPrecondition(plan.what, found[0], f"to continue anyway: orch volume failover {volume}")
+        execute = execute_failover if plan.kind == Operation.KIND_FAILOVER else execute_move
+        run = await start_operation(planner, plan, execute)
+        await run.wait()
+
+    try:
+        await attempt(skip_move=False)
+    except SourceUnreadable:
+        await attempt(skip_move=True)
 
 
 def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCopy]:
@@ -80,232 +92,181 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
 
 
 class _Answer(Enum):
-    """What a node says about some volumes."""
+    """What a node says when it is asked for some volumes."""
 
     HAS_DATA = auto()
     LACKS_DATA = auto()
-    #: It may still count as up, if it has only just been cut off.
+    #: The node does not answer. It may still count as up, if it has only just been cut off.
     NONE = auto()
 
 
-class Failover(Move):
-    """Switches a volume and its companions to their standby."""
-
-    async def _run(self, context: Any, source: str, target: str) -> None:
-        del context
-        if source or target:
-            raise InvalidArgument(self._what, "a failover always goes to the standby", "name no node")
-        copies = await self._read(standby_group, self._what, self._request.name)
-        source, standby = copies[0].node_id, copies[0].standby
-        volumes = tuple(copy.volume for copy in copies)
-        await self._check_access(volumes, source)
-        await self._streams.wait_for(standby.node_id)
-        if not node_is_up(self._store.get(Node, standby.node_id)):
-            why = f"its standby is on {self._name(standby.node_id)}, which is down"
-            raise FailedPrecondition(self._what, why, "repeat the command when that node is ready: orch node ls")
-        answer = await self._ask_for_data(source, volumes)
-        if answer is _Answer.HAS_DATA:
-            await self._move_to_standby(source, standby.node_id)
-            return
-        copies = await self._with_present_snapshot(copies)
-        standby = copies[0].standby
-        plan = Plan(
-            self._what,
-            volumes,
-            source,
-            standby.node_id,
-            force=True,
-            is_import=True,
-            backup_time_unix_ms=standby.taken_at_unix_ms,
-            snapshot_id=standby.snapshot_id,
-            subvolumes=volumes,
-        )
-        plan = replace(plan, kept=await self._names_for_kept(volumes, plan.target))
-        await self._check(plan)
-        await self._check_obstacles(plan)
-        await self._promote(plan, copies, answer)
-
-    async def _with_present_snapshot(self, copies: list[VolumeCopy]) -> list[VolumeCopy]:
-        """Managers that come from a backup have the record of a snapshot that later ones have replaced."""
-        recorded = copies[0].standby
-        listed = await list_snapshots(self._streams, self._what, recorded.node_id, [copy.volume for copy in copies])
-        common = set.intersection(*listed.values())
-        origins = {each: origin for each in common if (origin := origin_of(each))}
-        own = [each for each, origin in origins.items() if origin.node_id == copies[0].node_id]
-        newest = max(own, default="")
-        if recorded.snapshot_id in common or newest < recorded.snapshot_id:
-            return copies
-        standby = VolumeStandby(node_id=recorded.node_id, snapshot_id=newest)
-        standby.taken_at_unix_ms = origins[newest].taken_at_unix_ms
-        await self._correct_record(copies, standby)
-        return [_with_standby(copy, standby) for copy in copies]
-
-    async def _correct_record(self, copies: Sequence[VolumeCopy], standby: VolumeStandby) -> None:
-        def write(transaction: Transaction) -> None:
-            for copy in copies:
-                if transaction.get(VolumeCopy, copy.id) != copy:
-                    raise FailedPrecondition(self._what, "its record has changed meanwhile", "repeat the command")
-                transaction.update(_with_standby(copy, standby))
-
-        with translate_errors(self._what):
-            await self._store.update(write, reason="standby")
-
-    async def _ask_for_data(self, node_id: str, volumes: Sequence[str]) -> _Answer:
-        for _ in range(2):  # its daemon may restart during the first attempt
-            await self._streams.wait_for(node_id)
-            if not node_is_up(self._store.get(Node, node_id)):
-                break
-            with suppress(OrchError):
-                listings = [await self._listed(name, node_id) for name in volumes]
-                has_data = all(listed and not listed[0].is_missing for listed in listings)
-                return _Answer.HAS_DATA if has_data else _Answer.LACKS_DATA
-        return _Answer.NONE
-
-    async def _move_to_standby(self, source: str, target: str) -> None:
-        await self._move(self._request.name, source, target, force=False, keeps_data=True)
-
-    async def _check_obstacles(self, plan: Plan) -> None:
-        """A person has seen them in the plan, and can mend them afterwards, for example with a move."""
-
-    async def _obstacles(self, plan: Plan) -> list[str]:
-        """Returns why the tasks would still wait after the failover."""
-        found = []
-        try:
-            await self._read(planning.check_target, plan)
-        except FailedPrecondition as error:
-            found.append(error.why)
-        needed = await self._read(planning.other_volumes, plan.volumes, plan.source)
-        if left := ", ".join(name for name in needed if _is_on(self._store, name, plan.source)):
-            found.append(f"the same tasks also need {left} from {self._name(plan.source)}")
-        return found
-
-    async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> None:
-        del answer  # the node is asked again just before the switch
-        self._require_consent(plan, copies)
-        with self._volume_locks.operation() as operation_id:
-            async with (
-                self._leader.snapshot_locks.hold(plan.what, plan.volumes),
-                self._leader.registry.leases.end(plan.volumes),
-                AsyncExitStack() as stack,
-            ):
-                labels = {name: policies_of(self._store, name).annotations.labels for name in plan.volumes}
-                writes = {name: VolumeWriteCall(replace=True, labels=labels[name]) for name in plan.volumes}
-                writers = await self._stage_snapshot(stack, plan, writes, plan.snapshot_id)
-                if await self._ask_for_data(plan.source, plan.volumes) is _Answer.HAS_DATA:
-                    why = f"{self._name(plan.source)} answers again"
-                    raise FailedPrecondition(plan.what, why, "to move the volume without any loss, repeat the command")
-                # The end of a lease takes a while, in which a node that was shut down may have run again.
-                self._require_consent(plan, await self._read(standby_group, plan.what, plan.volumes[0]))
-                replaced = await self._stop_mounting_tasks(plan, operation_id)
-                await self._switch(plan, operation_id, writers)
-        for name in plan.volumes:
-            await self._report(plan, _result(plan, name))
-        await self._wait_for_mounting_tasks(plan, replaced)
-
-    def _require_consent(self, plan: Plan, copies: Sequence[VolumeCopy]) -> None:
-        request = self._request
-        if _loses_nothing(self._store, copies) or request.force or request.snapshot_id == plan.snapshot_id:
-            return
-        moment = backup_time(plan.backup_time_unix_ms)
-        why = f"what was written after {moment} would be missing, and that has not been confirmed"
-        raise FailedPrecondition(plan.what, why, "repeat the command to see the details")
+async def plan_failover(planner: Planner) -> Plan:
+    """Plans the failover of a volume and its group: a move to the standby if possible, or else a promotion."""
+    what = planner.what
+    if planner.source or planner.target:
+        raise InvalidArgument(what, "a failover always goes to the standby", "name no node")
+    copies = await planner.read(standby_group, what, planner.request.name)
+    source, target = copies[0].node_id, copies[0].standby.node_id
+    old, new = planner.node_name(source), planner.node_name(target)
+    volumes = tuple(copy.volume for copy in copies)
+    await planner.check_access(volumes, source)
+    await planner.leader.broker.wait_for(target)
+    if not planner.is_up(target):
+        why = f"its standby is on {new}, which is down"
+        raise FailedPrecondition(what, why, "repeat the command when that node is ready: orch node ls")
+    answer = await _ask_for_data(planner, source, volumes)
+    if answer is _Answer.HAS_DATA and not planner.request.skip_move:
+        move = await plan_move_between(planner, source, target, keeps_data=True)
+        return replace(move, summary=f"{old} answers, so this is a move to the standby on {new}.")
+    standby = await _present_snapshot(planner, copies)
+    plan = Plan(
+        what,
+        volumes,
+        source,
+        target,
+        kind=Operation.KIND_FAILOVER,
+        force=True,
+        kept=await planner.names_for_kept(volumes, target),
+        subvolumes=volumes,
+        backup_time_unix_ms=standby.taken_at_unix_ms,
+        snapshot_id=standby.snapshot_id,
+        loses_writes=standby != copies[0].standby or not _loses_nothing(planner.store, copies),
+    )
+    await planner.check(plan)
+    planner.warnings += await planner.read(_warnings, plan)
+    sentences = [f"The standby on {new} is from {backup_time(plan.backup_time_unix_ms)}."]
+    if plan.loses_writes:
+        sentences += _describe_loss(planner, plan, copies, answer)
+    else:
+        sentences.append(f"{old} sent it after it had stopped its tasks. Nothing is lost.")
+    return replace(plan, summary=" ".join(sentences))
 
 
-class _Unattended(Failover):
-    """A failover that nobody watches."""
+async def _ask_for_data(planner: Planner, node_id: str, volumes: Sequence[str]) -> _Answer:
+    for _ in range(2):  # The node's daemon may restart during the first attempt.
+        await planner.leader.broker.wait_for(node_id)
+        if not planner.is_up(node_id):
+            break
+        with suppress(OrchError):
+            listings = [await planner.listed(name, node_id) for name in volumes]
+            has_data = all(listed and not listed[0].is_missing for listed in listings)
+            return _Answer.HAS_DATA if has_data else _Answer.LACKS_DATA
+    return _Answer.NONE
 
-    async def _check_obstacles(self, plan: Plan) -> None:
-        if found := await self._obstacles(plan):
-            raise FailedPrecondition(plan.what, found[0], f"to continue anyway: orch volume failover {plan.volumes[0]}")
 
-    async def _wait_for_mounting_tasks(self, *_: Any) -> None:
-        pass
+async def _present_snapshot(planner: Planner, copies: Sequence[VolumeCopy]) -> VolumeStandby:
+    """Returns the snapshot to promote: the recorded one, or a newer one that has replaced it on the standby's node.
+
+    The record is out of date if the managers have been restored from a backup.
+    """
+    recorded = copies[0].standby
+    streams = planner.leader.new_streams()
+    volumes = [copy.volume for copy in copies]
+    listed = await streams.run_unattended(list_snapshots(streams, planner.what, recorded.node_id, volumes))
+    common = set.intersection(*listed.values())
+    origins = {each: origin for each in common if (origin := origin_of(each))}
+    newest = max((each for each, origin in origins.items() if origin.node_id == copies[0].node_id), default="")
+    if recorded.snapshot_id in common or newest < recorded.snapshot_id:
+        return recorded
+    return VolumeStandby(
+        node_id=recorded.node_id, snapshot_id=newest, taken_at_unix_ms=origins[newest].taken_at_unix_ms
+    )
 
 
-class FailoverDryRun(Failover):
-    """Makes the choices and checks of a failover, and changes nothing."""
+def obstacles(reader: StoreReader, plan: Plan) -> list[str]:
+    """Returns why the tasks would still wait after a promotion. A person may accept that, but the leader does not."""
+    found = []
+    try:
+        planning.check_target(reader, plan)
+    except FailedPrecondition as error:
+        found.append(error.why)
+    needed = planning.other_volumes(reader, plan.volumes, plan.source)
+    if left := ", ".join(name for name in needed if _is_on(reader, name, plan.source)):
+        found.append(f"the same tasks also need {left} from {node_name(reader, plan.source)}")
+    return found
 
-    def __init__(self, leader: LeaderParts, streams: TransferStreams, request: VolumeTransfer) -> None:
-        super().__init__(leader, streams, request)
-        self._result = RestorePlan()
 
-    async def plan(self) -> RestorePlan:
-        """Returns what the failover would do, and raises its errors."""
-        async with aclosing(self._streams.run(self.run(None))) as outputs:
-            self._result.warnings.extend([output.warning async for output in outputs if output.warning])
-        return self._result
+def _warnings(reader: StoreReader, plan: Plan) -> list[str]:
+    warnings = obstacles(reader, plan)
+    source = node_name(reader, plan.source)
+    warnings += [
+        f"container {task.service_name} cannot leave {source}; afterwards, remove it and run it again"
+        for task in filter(is_standalone, planning.dependents(reader, plan.volumes, plan.source))
+    ]
+    saved_ms = record_of(reader, repository_of(plan.volumes[0])).last.time_unix_ms
+    if plan.loses_writes and saved_ms > plan.backup_time_unix_ms:
+        warnings.append(f"the backup of {backup_time(saved_ms)} is newer; see orch volume restore")
+    return warnings
 
-    async def _correct_record(self, *_: Any) -> None:
-        pass
 
-    async def _check_obstacles(self, plan: Plan) -> None:
-        await self._warn(*await self._obstacles(plan))
-        for task in filter(is_standalone, await self._read(planning.dependents, plan.volumes, plan.source)):
-            await self._warn(
-                f"container {task.service_name} cannot leave {self._name(plan.source)}; "
-                "afterwards, remove it and run it again"
-            )
+def _describe_loss(planner: Planner, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> list[str]:
+    """Returns sentences that say what has happened to the source, and what a promotion loses."""
+    node = planner.store.get(Node, plan.source)
+    name = planner.node_name(plan.source)
+    missing = f"What was written to {', '.join(plan.volumes)} after the snapshot will be missing."
+    diverged = f"It stays on {name}, in a diverged copy."
+    if node is None:
+        return [f"{name} has been removed.", missing]
+    if answer is _Answer.LACKS_DATA:
+        return [f"{name} is up, but does not find the data on its disk.", missing]
+    if answer is _Answer.HAS_DATA:
+        return [f"{name} is up, but could not send its data.", missing, diverged]
+    registry = planner.leader.registry
+    if (silence_s := registry.liveness.known_silence_s(node.id, registry.clock.monotonic_s())) is None:
+        state = f"{name} has been down since {backup_time(node.status.since_unix_ms)}."
+    else:
+        state = f"{name} was last heard at {backup_time(registry.clock.unix_ms() - int(1000 * silence_s))}."
+    if all(copy.is_leased for copy in copies):
+        serving = "The failover waits until its tasks can no longer answer."
+    else:
+        serving = "If it is only cut off, its tasks may still be serving: switch it off first."
+    return [state, missing, diverged, serving]
 
-    async def _move_to_standby(self, source: str, target: str) -> None:
-        old, new = self._name(source), self._name(target)
-        for name in await self._read(planning.volumes_to_move, self._request.name, source):
-            self._result.volumes.add(name=name, source=old, target=new)
-        self._result.summary = f"{old} answers, so this is a move to the standby on {new}. Nothing is lost."
 
-    async def _promote(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> None:
-        for name in plan.volumes:
-            result = _result(plan, name)
-            self._add_nodes(plan, result)
-            self._result.volumes.append(result)
-        moment = backup_time(plan.backup_time_unix_ms)
-        sentences = [f"The standby on {self._name(plan.target)} is from {moment}."]
-        if _loses_nothing(self._store, copies):
-            sentences.append(f"{self._name(plan.source)} sent it after it had stopped its tasks. Nothing is lost.")
-        else:
-            self._result.snapshot_id = plan.snapshot_id
-            sentences += self._describe_loss(plan, copies, answer)
-            saved_ms = record_of(self._store, repository_of(plan.volumes[0])).last.time_unix_ms
-            if saved_ms > plan.backup_time_unix_ms:
-                await self._warn(f"the backup of {backup_time(saved_ms)} is newer; see orch volume restore")
-        self._result.summary = " ".join(sentences)
+async def execute_failover(execution: Execution, plan: Plan) -> None:
+    """Waits until the source's leases have ended, and then makes the standby's snapshot the current copy."""
+    planner, leader = execution.planner, execution.planner.leader
+    async with (
+        leader.snapshot_locks.take_over(plan.volumes),
+        leader.registry.leases.end(plan.volumes),
+        AsyncExitStack() as stack,
+    ):
+        await execution.write(plan, partial(_record_snapshot, plan))
+        labels = {name: policies_of(execution.store, name).annotations.labels for name in plan.volumes}
+        writes = {name: VolumeWriteCall(replace=True, labels=labels[name]) for name in plan.volumes}
+        writers = await execution.stage_snapshot(stack, plan, writes, plan.snapshot_id)
+        if (
+            not planner.request.skip_move
+            and await _ask_for_data(planner, plan.source, plan.volumes) is _Answer.HAS_DATA
+        ):
+            why = f"{planner.node_name(plan.source)} answers again"
+            raise FailedPrecondition(plan.what, why, "to move the volume without any loss, repeat the command")
+        # The end of a lease takes a while, in which a node that was shut down may have run again.
+        if not _loses_nothing(execution.store, await planner.read(standby_group, plan.what, plan.volumes[0])):
+            require_consent(planner, plan)
+        await execution.stop_mounting_tasks(plan)
+        await execution.switch(plan, writers)
+    await execution.finish(plan, {})
 
-    def _describe_loss(self, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> list[str]:
-        node = self._store.get(Node, plan.source)
-        name = node_name(self._store, plan.source)
-        missing = f"What was written to {', '.join(plan.volumes)} after the snapshot will be missing."
-        if node is None:
-            return [f"{name} has been removed.", missing]
-        if answer is _Answer.LACKS_DATA:
-            return [f"{name} is up, but does not find the data on its disk.", missing]
-        registry = self._leader.registry
-        if (silence_s := registry.liveness.known_silence_s(node.id, registry.clock.monotonic_s())) is None:
-            state = f"{name} has been down since {backup_time(node.status.since_unix_ms)}."
-        else:
-            state = f"{name} was last heard at {backup_time(registry.clock.unix_ms() - int(1000 * silence_s))}."
-        if all(copy.is_leased for copy in copies):
-            serving = "The failover waits until its tasks can no longer answer."
-        else:
-            serving = "If it is only cut off, its tasks may still be serving: switch it off first."
-        return [state, missing, f"It stays on {name}, in a diverged copy.", serving]
+
+def _record_snapshot(plan: Plan, transaction: Transaction) -> None:
+    """Corrects the copies' records, if `_present_snapshot` has found a newer snapshot than theirs."""
+    for stored in filter(None, (copy_on(transaction, name, plan.source) for name in plan.volumes)):
+        if stored.standby.node_id == plan.target and stored.standby.snapshot_id < plan.snapshot_id:
+            copy = copy_of(stored)
+            copy.standby.CopyFrom(VolumeStandby(node_id=plan.target, snapshot_id=plan.snapshot_id))
+            copy.standby.taken_at_unix_ms = plan.backup_time_unix_ms
+            transaction.update(copy)
 
 
 def _loses_nothing(reader: StoreReader, copies: Sequence[VolumeCopy]) -> bool:
-    """Managers that come from a backup do not know whether the node has run since its shutdown."""
+    """Returns whether the node sent the standby's snapshot when it shut down, and has not run since.
+
+    Managers that have been restored from a backup cannot know the latter.
+    """
     node = reader.get(Node, copies[0].node_id) or Node()
     return not node.status.restored and all(copy.standby.is_final for copy in copies)
 
 
-def _with_standby(stored: VolumeCopy, standby: VolumeStandby) -> VolumeCopy:
-    copy = copy_of(stored)
-    copy.standby.CopyFrom(standby)
-    return copy
-
-
 def _is_on(reader: StoreReader, volume: str, node_id: str) -> bool:
     return any(copy.node_id == node_id and copy.state in (CURRENT, LOST) for copy in copies_of(reader, volume))
-
-
-def _result(plan: Plan, volume: str) -> TransferredVolume:
-    return TransferredVolume(
-        name=volume, backup_time_unix_ms=plan.backup_time_unix_ms, kept_as=plan.kept.get(volume, "")
-    )

@@ -1,9 +1,10 @@
-"""Decides which copies a transfer involves, who uses them, and where they can go. Nothing here changes the store."""
+"""The `Plan` of an operation, and the rules for which tasks it stops and which nodes it may use. They only read."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
@@ -41,7 +42,8 @@ from orch_model.volumes.drivers import file_system_of
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeTransfer
-from orch_proto.objects_pb2 import Node, Service, Task, Volume, VolumeCopy, VolumeStandby
+from orch_proto.node_pb2 import VolumeWriteCall
+from orch_proto.objects_pb2 import Node, Operation, Service, Task, Volume, VolumeCopy, VolumeStandby
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_rpc.callers import Caller
 from orch_rpc.errors import FailedPrecondition
@@ -53,28 +55,51 @@ _NO_TEAM: Final = "service"
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The copies that one switch changes."""
+    """What an operation will do: which volumes get new data, on which node, and from where."""
 
     #: The first part of error messages, such as "cannot move volume shop_data".
     what: str
+    #: The volume that the user has named comes first. Empty if there is nothing to do.
     volumes: tuple[str, ...]
-    #: The ID of the node whose copies go out of use. For an import that replaces no other, the same as `target`.
+    #: The ID of the node whose copies go out of use. The same as `target` if no other node's copy is replaced.
     source: str
     target: str
-    force: bool
-    is_import: bool = False
-    #: Only for a restore or a failover: the time of its data.
-    backup_time_unix_ms: int = 0
-    #: Only for a failover: the standby's snapshot, which replaces the copies.
-    snapshot_id: str = ""
-    #: The volumes that the target makes from a snapshot.
-    subvolumes: tuple[str, ...] = ()
-    #: Only for a move of subvolumes: that snapshot. The source has it too, so it becomes their standby.
-    last_snapshot: VolumeStandby | None = None
+    _: KW_ONLY
+    #: A failover whose source answers is a move.
+    kind: Operation.Kind.ValueType
+    #: Whether data on the target may be replaced, and the tasks that mount it there may be stopped.
+    force: bool = False
+    #: Whether the leader has chosen the target, because the user has named none.
+    is_target_chosen: bool = False
+    #: The plans for other targets, which are tried in order if this target is unreachable or lacks room.
+    alternatives: tuple[Plan, ...] = ()
     #: For each volume whose data on the target is kept, the new volume that gets it. Empty if it has no files.
     kept: Mapping[str, str] = field(default_factory=dict)
-    #: The volumes of a restored group that the source does not have. Their records there only carry the lock.
+    #: The volumes that the target makes from a snapshot.
+    subvolumes: tuple[str, ...] = ()
+    #: What the user should know beforehand.
+    summary: str = ""
+    warnings: tuple[str, ...] = ()
+    #: Restore and failover: the time of the data.
+    backup_time_unix_ms: int = 0
+    #: Restore: the calls that fill the volumes. They contain the credentials of the backup target.
+    writes: tuple[VolumeWriteCall, ...] = field(default=(), repr=False)
+    #: Restore: the times of the recent backups that the user could choose instead.
+    backup_times_unix_ms: tuple[int, ...] = ()
+    #: Restore: the volume whose backup fills a volume of another name.
+    original: str = ""
+    #: Restore: the volumes that the source does not have. Their records there only carry the lock.
     absent: tuple[str, ...] = ()
+    #: Failover: the standby's snapshot, which replaces the copies, and whether writes may be missing from it.
+    snapshot_id: str = ""
+    loses_writes: bool = False
+    #: Move of subvolumes: the final snapshot, once it is sent. The source has it too, and so becomes the standby.
+    last_snapshot: VolumeStandby | None = None
+
+    @property
+    def replaces_data(self) -> bool:
+        """Whether the new data comes from an archive, a backup or a snapshot, instead of from the source's copy."""
+        return self.kind in (Operation.KIND_IMPORT, Operation.KIND_RESTORE, Operation.KIND_FAILOVER)
 
 
 class _Rejection(NamedTuple):
@@ -94,6 +119,14 @@ def mounting_tasks(reader: StoreReader, volumes: Collection[str], *node_ids: str
     """Returns the tasks on some nodes that mount one of the volumes, including those that are still stopping."""
     tasks = (task for node_id in dict.fromkeys(node_ids) for task in reader.find(Task, node_id=node_id))
     return [task for task in tasks if is_on_node(task) and _mounts_any(task, volumes)]
+
+
+def stopped_services(reader: StoreReader, plan: Plan) -> list[str]:
+    """Returns the services whose tasks a plan stops: those that mount its volumes, and their sidecars."""
+    node_ids = [each for each in (plan.source, plan.target) if task_states.node_is_up(reader.get(Node, each))]
+    task_ids = {task.id for task in mounting_tasks(reader, plan.volumes, *node_ids)}
+    live = (task for each in node_ids for task in reader.find(Task, node_id=each) if task_states.should_run(task))
+    return sorted({task.service_name for task in live if task.id in task_ids or task.target_task_id in task_ids})
 
 
 def starting_tasks(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
@@ -274,7 +307,7 @@ def check_quota(reader: StoreReader, plan: Plan) -> None:
     """
     for volume in plan.volumes:
         # A full quota must not keep a database down. The failover adds one copy, and the next needs another outage.
-        if copy_on(reader, volume, plan.target) is None and not plan.snapshot_id:
+        if copy_on(reader, volume, plan.target) is None and plan.kind != Operation.KIND_FAILOVER:
             require_room(reader, volume, plan.what)
 
 
@@ -285,7 +318,7 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
         FailedPrecondition: they cannot.
     """
     tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
-    if plan.snapshot_id:
+    if plan.kind == Operation.KIND_FAILOVER:
         tasks = _without_containers(tasks)
     if not tasks:
         return
@@ -411,19 +444,17 @@ def check_default_target(reader: StoreReader, plan: Plan) -> None:
         raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
 
 
-def check_chosen_target(reader: StoreReader, plan: Plan, original: str) -> None:
-    """Checks every transfer whose target the leader has chosen. That node gets the data, and a confirmed copy.
-
-    `original` is the volume whose backup is restored under a new name, or empty.
+def check_chosen_target(reader: StoreReader, plan: Plan) -> None:
+    """Checks a target that the leader has chosen, because that node gets the data and a confirmed copy.
 
     Raises:
         FailedPrecondition: a person must name the node.
     """
-    if original and (reader.get(Node, plan.target) or Node()).role == NODE_ROLE_MANAGER:
+    if plan.original and (reader.get(Node, plan.target) or Node()).role == NODE_ROLE_MANAGER:
         return  # it has the recovery key anyway
-    volumes = (original,) if original else plan.volumes
+    volumes = (plan.original,) if plan.original else plan.volumes
     for volume in volumes:
-        if plan.is_import:
+        if plan.replaces_data:
             if service := _excluding_service(reader, [volume], plan.target):
                 why = f"{node_name(reader, plan.target)} would get the data of {service}, which may not run there"
                 raise FailedPrecondition(plan.what, why, "choose the node with --node NODE")
@@ -516,11 +547,12 @@ def _constraint_advice(task: Task, node: Node) -> str:
     broken = first_violated(constraints_of(task.spec), node)
     key, equals, value = (part.strip() for part in broken.partition("=="))
     if equals and key.startswith("node.labels."):
-        label = f"{key.removeprefix('node.labels.')}={value}"
+        label = shlex.quote(f"{key.removeprefix('node.labels.')}={value}")
         return f"give the node the label first: orch node update --label-add {label} {node.description.hostname}"
+    option = f"--constraint-rm {shlex.quote(broken)}"
     if broken in task.spec.placement.team_constraints:
-        return f"choose another node, or have an admin run: orch team update {task.team} --constraint-rm '{broken}'"
+        return f"choose another node, or have an admin run: orch team update {task.team} {option}"
     return (
         "tasks stay with their data, so you can drop the constraint from the stack file, or with: "
-        f"orch service update --constraint-rm '{broken}' {task.service_name}"
+        f"orch service update {option} {task.service_name}"
     )

@@ -7,19 +7,19 @@ from contextlib import suppress
 from typing import Final
 
 from orch_manager.errors import LeaderRequired, translate_errors
-from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.failovers import fail_over
-from orch_manager.volumes.operations.transfer import LeaderParts
+from orch_manager.volumes.operations.planner import LeaderParts
+from orch_manager.volumes.operations.runner import OperationRun
 from orch_manager.volumes.standbys.groups import group_of, record_standby
 from orch_manager.volumes.standbys.sending import send_snapshot
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
-from orch_proto.objects_pb2 import Node, VolumeCopy
+from orch_proto.objects_pb2 import Node, Operation, VolumeCopy, VolumeStandby
 from orch_rpc.errors import FailedPrecondition, OrchError
 from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
@@ -75,22 +75,32 @@ def _groups_on(reader: StoreReader, node_id: str) -> list[VolumeGroup]:
 
 
 async def _send_last_snapshot(parts: LeaderParts, group: VolumeGroup) -> None:
-    """The snapshot comes first, so that a move that is refused or interrupted still leaves nothing to lose."""
+    """Sends a group's last snapshot, and then moves the group if it has `failover`.
+
+    The snapshot comes first, so that no writes are lost even if the move is refused or interrupted.
+    """
     store = parts.registry.store
-    streams = TransferStreams(parts.registry, parts.broker)
     what = f"cannot send the last snapshot of {', '.join(group.volumes)}"
+    standby = VolumeStandby()
 
     def record(transaction: Transaction) -> None:
-        standby.is_final = is_unused and _is_stopping(transaction, group.node_id)
+        standby.is_final = standby.is_final and _is_stopping(transaction, group.node_id)
         record_standby(transaction, group, standby)
 
-    async with parts.snapshot_locks.hold(what, group.volumes):
-        is_unused = await _is_unused(parts, group)
-        standby = await streams.run_unattended(send_snapshot(streams, group, group.standby.node_id, what=what))
-        with translate_errors(what):
-            await store.update(record, reason="last snapshot")
+    async def send(_run: OperationRun) -> None:
+        streams = parts.new_streams()
+        async with parts.snapshot_locks.take_over(group.volumes):
+            is_unused = await _is_unused(parts, group)
+            sending = send_snapshot(streams, group, group.standby.node_id, what=what)
+            standby.CopyFrom(await streams.run_unattended(sending))
+            standby.is_final = is_unused
+            with translate_errors(what):
+                await store.update(record, reason="last snapshot")
+
+    run = await parts.runner.start(what, Operation(kind=Operation.KIND_SNAPSHOT, volumes=group.volumes), send)
+    await run.wait()
     if standby.is_final and all(policies_of(store, volume).HasField("failover") for volume in group.volumes):
-        await fail_over(parts, group.volumes[0], snapshot_id=standby.snapshot_id)
+        await fail_over(parts, group.volumes[0], standby.snapshot_id)
 
 
 async def _is_unused(parts: LeaderParts, group: VolumeGroup) -> bool:

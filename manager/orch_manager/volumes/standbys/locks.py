@@ -1,4 +1,4 @@
-"""Lets one operation at a time work with the snapshots of a volume."""
+"""Keeps the leader's scheduled work on a volume's snapshots out of the way of moves and failovers."""
 
 from __future__ import annotations
 
@@ -6,37 +6,36 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from functools import partial
+from typing import Final
 
-from orch_rpc.errors import FailedPrecondition
+from orch_manager.store.tables import StoreReader
+from orch_proto.objects_pb2 import Operation
+
+#: The operations that work with snapshots. Standbys continue to be updated during the others.
+_SNAPSHOT_KINDS: Final = (Operation.KIND_MOVE, Operation.KIND_FAILOVER, Operation.KIND_SNAPSHOT)
 
 
 class SnapshotLocks:
-    """Moves and failovers come first. They interrupt the leader's own work, because a first copy can take hours."""
+    """Tracks the asyncio tasks that send or delete snapshots, at most one for each volume.
 
-    def __init__(self) -> None:
-        self._held: set[str] = set()
+    That work has no `Operation` record and locks no operation out. An operation interrupts it instead, because a first
+    copy can take hours.
+    """
+
+    def __init__(self, reader: StoreReader) -> None:
+        self._reader = reader
         self._background: dict[str, asyncio.Task[None]] = {}
         #: Receives the volumes of each move or failover that ends.
         self.on_release: Callable[[Collection[str]], None] = lambda _volumes: None
 
     @asynccontextmanager
-    async def hold(self, what: str, volumes: Collection[str]) -> AsyncIterator[None]:
-        """Ends the leader's copy or deletion of the volumes' snapshots, and starts no other until the block ends.
-
-        Read the group inside the block, because its standby may change until then.
-
-        Raises:
-            FailedPrecondition: another move or failover has one of the volumes.
-        """
-        if not self._held.isdisjoint(volumes):
-            raise FailedPrecondition(what, "it is being moved or failed over", "try again when that has finished")
-        self._held.update(volumes)
+    async def take_over(self, volumes: Collection[str]) -> AsyncIterator[None]:
+        """Ends the scheduled work on the volumes of an operation. Its record keeps new work from starting."""
         try:
             if tasks := self.interrupt(volumes):
                 await asyncio.wait(tasks)
             yield
         finally:
-            self._held.difference_update(volumes)
             self.on_release(volumes)
 
     def interrupt(self, volumes: Collection[str]) -> set[asyncio.Task[None]]:
@@ -48,10 +47,13 @@ class SnapshotLocks:
 
     def are_free(self, volumes: Collection[str]) -> bool:
         """Returns whether nothing works with the volumes' snapshots."""
-        return not any(volume in self._held or volume in self._background for volume in volumes)
+        operations = (each for volume in volumes for each in self._reader.find(Operation, locks=volume))
+        return self._background.keys().isdisjoint(volumes) and all(
+            each.kind not in _SNAPSHOT_KINDS for each in operations
+        )
 
     def give_to(self, task: asyncio.Task[None], volumes: Collection[str]) -> None:
-        """Locks free volumes until a task of the leader ends. `hold` cancels that task."""
+        """Locks free volumes until a task of the leader ends. `take_over` cancels that task."""
         self._background.update(dict.fromkeys(volumes, task))
         task.add_done_callback(partial(self._free, volumes))
 

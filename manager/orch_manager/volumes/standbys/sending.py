@@ -36,7 +36,7 @@ async def send_snapshot(
 ) -> VolumeStandby:
     """Takes a snapshot of a group, and returns when it is on the disk of node `target`. It records nothing.
 
-    The caller has the volumes' lock (`SnapshotLocks`). The source then has the snapshot too. It deletes those that
+    Nothing else may be working with the volumes' snapshots. The source then has the snapshot too. It deletes those that
     are neither recorded nor the parent, so failed attempts do not pile up.
 
     Args:

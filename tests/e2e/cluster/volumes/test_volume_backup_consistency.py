@@ -68,7 +68,7 @@ def test_backups_under_load_are_sound(shop: Playground) -> None:
         shop.orch("backup", "run", "shop_data", limit_s=LIMIT_S)
         last_acknowledged(shop)  # they are thawed
         (root_of(shop) / "data/later").touch()
-        shop.orch("volume", "restore", "shop_data", limit_s=LIMIT_S)
+        shop.orch("volume", "restore", "--yes", "shop_data", limit_s=LIMIT_S)
         assert not (root_of(shop) / "data/later").exists()
         assert faults_of(shop, acknowledged) == {}, f"backup {number + 1}"
         print("sound:", acknowledged)

@@ -46,7 +46,7 @@ def test_a_large_group_is_restored(cluster: Playground) -> None:
     in_each_volume(cluster, "echo saved > rows")
     cluster.orch("backup", "run", "shop_v0", limit_s=600)
     in_each_volume(cluster, "echo later > rows")
-    cluster.orch("volume", "restore", "shop_v0", limit_s=300)
+    cluster.orch("volume", "restore", "--yes", "shop_v0", limit_s=300)
     assert in_each_volume(cluster, "cat rows") == ["saved"] * len(NAMES)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,12 +15,15 @@ from support.cluster.playground_driver import ORCH, Playground, unique_subnet, w
 from support.cluster.shared_playgrounds import build_test_image, running_playground
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+#: The database does not exit while /tmp/busy exists.
 STACK = """
 services:
   db:
     image: test:1
-    command: [sh, -c, 'trap exit TERM; sleep infinity & wait']
+    command: [sh, -c, 'trap "while [ -e /tmp/busy ]; do sleep 0.1; done; exit 0" TERM; sleep infinity & wait']
     volumes: ["data:/data"]
+    tmpfs: [/tmp]
+    stop_grace_period: 2m
     deploy: {placement: {constraints: [node.role == worker]}}
   log:
     image: test:1
@@ -62,6 +66,10 @@ def rows(cluster: Playground) -> set[str]:
     return {path.read_text() for path in files(cluster)}
 
 
+def data_node(cluster: Playground) -> int:
+    return next(n for n in (2, 3) if (cluster.node_layout(n).state_dir / "volumes/shop_data").exists())
+
+
 def follow(cluster: Playground, output: str, purpose: str) -> None:
     """Runs the commands that a restore has printed for both volumes."""
     commands = re.findall(f"{purpose}: +(.*)", output)
@@ -71,10 +79,48 @@ def follow(cluster: Playground, output: str, purpose: str) -> None:
         subprocess.run(["bash", "-o", "pipefail", "-c", line], check=True, timeout=60)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGINT], ids=["killed", "cancelled"])
+def test_a_restore_outlives_its_client(cluster: Playground, tmp_path: Path, ending: signal.Signals) -> None:
+    """It asks before it changes the other volume. While it runs, it is listed, and can be followed or cancelled."""
+    before = files(cluster)
+    write(cluster, "later")
+    refusal = cluster.orch("volume", "restore", "shop_data", ok=False).stderr
+    assert "also restores shop_wal" in refusal
+    assert "--yes" in refusal
+    assert files(cluster) == before
+    busy, log = before[0].parents[1] / "tmp/busy", tmp_path / "log"
+    busy.touch()
+    command = [str(ORCH), "--host", f"unix://{cluster.node.manager_socket}", "volume", "restore", "--yes", "shop_data"]
+    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as client:
+        try:
+            wait_for(lambda: "Stopping" in log.read_text(), "the restore to stop the database", 60)
+        finally:
+            client.send_signal(ending)
+    assert re.search("shop_data .* restoring", cluster.orch("volume", "ls").stdout)
+    (operation,) = cluster.orch("operation", "ls", "--quiet").stdout.split()
+    if ending == signal.SIGINT:
+        assert f"orch operation cancel {operation}" in log.read_text()
+        cluster.orch("operation", "cancel", operation)
+    busy.unlink()
+    result = cluster.orch("operation", "wait", operation, ok=ending == signal.SIGKILL)
+    if ending == signal.SIGKILL:
+        assert rows(cluster) == {"saved"}
+        for name in cluster.orch("volume", "ls", "--quiet").stdout.split():
+            if "before-restore" in name:
+                cluster.orch("volume", "rm", "--node", f"node-{data_node(cluster)}", name)
+    else:
+        assert "was cancelled" in result.stderr
+        wait_for(lambda: not any(path.exists() for path in before), "the old tasks to exit", 60)
+        assert rows(cluster) == {"later"}
+        write(cluster, "saved")
+    cluster.orch("backup", "run", "shop_data")
+
+
 def test_a_restore_can_be_undone(cluster: Playground) -> None:
     """The earlier data survives a prune, and the status lists it until it is removed."""
     write(cluster, "later")
-    output = cluster.orch("volume", "restore", "shop_data").stderr
+    output = cluster.orch("volume", "restore", "--yes", "shop_data").stderr
     assert rows(cluster) == {"saved"}
     assert "a restore or a failover has replaced" in cluster.orch("status", ok=False).stdout
     cluster.orch("volume", "prune", "--all", "--yes")
@@ -95,7 +141,7 @@ def test_a_damaged_backup_changes_no_volume_of_the_group(cluster: Playground) ->
     packs = cluster.folder / "target/volumes/shop_wal/data"
     hidden = packs.rename(cluster.folder / "hidden")
     try:
-        assert "damaged" in cluster.orch("volume", "restore", "shop_data", ok=False).stderr
+        assert "damaged" in cluster.orch("volume", "restore", "--yes", "shop_data", ok=False).stderr
         cluster.orch("volume", "restore", "shop_data", "--as", "trial")
     finally:
         hidden.rename(packs)
@@ -105,11 +151,11 @@ def test_a_damaged_backup_changes_no_volume_of_the_group(cluster: Playground) ->
 
 def test_a_stopped_pod_comes_back_on_another_node_while_its_own_is_down(cluster: Playground) -> None:
     """The restore chooses the node."""
-    old = next(n for n in (2, 3) if (cluster.node_layout(n).state_dir / "volumes/shop_data").exists())
+    old = data_node(cluster)
     cluster.orch("stack", "stop", "shop")
     cluster.power_off(old)
     wait_for(lambda: "Down" in cluster.orch("node", "ls").stdout, "the node to be down", 60)
-    result = cluster.orch("volume", "restore", "shop_wal")
+    result = cluster.orch("volume", "restore", "--yes", "shop_wal")
     assert f"Restored shop_data on node-{5 - old}" in result.stdout
     assert f"kept in shop_data on node-{old}" in result.stderr
     cluster.orch("stack", "start", "shop")

@@ -188,9 +188,7 @@ class World(Cluster):
     async def transfer(self, request: VolumeTransfer) -> list[TransferredVolume]:
         """Runs the leader's part of a move or a failover."""
         calling_as(LOCAL, "Control/TransferVolume")
-        api = self.manager.control.transfers
-        streams = TransferStreams(api.registry, api.broker)
-        outputs = streams.run(api.transfer(streams, request).run(None))
+        outputs = self.manager.control.transfers.transfer(request)
         return [output.transferred async for output in outputs if output.HasField("transferred")]
 
     async def move_volume(self, name: str, target: str) -> None:

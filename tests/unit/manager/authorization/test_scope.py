@@ -58,7 +58,7 @@ def test_a_team_member_can_manage_the_teams_stacks(scope: TeamScope) -> None:
         ("SetStackStopped", control.SetStackStoppedRequest(name="blog", stop=True)),
         ("PlanSetStackStopped", control.SetStackStoppedRequest(name="blog", stop=True)),
         ("TransferVolume", control.TransferVolumeRequest(start={"name": "blog_data", "kind": "KIND_FAILOVER"})),
-        ("PlanRestore", control.TransferVolumeRequest(start={"name": "blog_data"})),
+        ("PlanOperation", control.TransferVolumeRequest(start={"name": "blog_data"})),
         ("RemoveStack", control.RemoveStackRequest(name="blog")),
         ("ScaleServices", control.ScaleServicesRequest(scales=[control.ServiceScale(service="blog_web")])),
         ("Remove", control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="blog_key")),
