@@ -48,18 +48,23 @@ def shapes(draw: st.DrawFn) -> Shape:
         waits=not (migration and draw(one_in(4))),
         schedule=draw(one_in(4)),
     )
-    return with_defaults(shape) if draw(one_in(3)) else shape
+    if not draw(one_in(3)):
+        return shape
+    if not route:  # These two would otherwise seldom be the only reason for which a site qualifies.
+        port, schedule = draw(st.sampled_from([(True, False), (False, True)] * 2 + [(True, True), (False, False)]))
+        shape = replace(shape, port=port, schedule=schedule)
+    return with_defaults(shape)
 
 
 def with_defaults(shape: Shape) -> Shape:
     """Returns a shape whose file has no order and no failure action, with those that the guide promises for it."""
-    if shape.volume:
+    takes_traffic = shape.route or shape.port or shape.schedule  # The scheduled job has the site in its `depends_on`.
+    if shape.volume or not takes_traffic:
         return replace(shape, uses_defaults=True, order="stop-first", failure_action="pause")
-    if shape.route:
-        return replace(shape, uses_defaults=True, order="start-first", failure_action="rollback")
-    # With a published port or a dependent job, the site would qualify only once it is seen to listen, and the oracle
-    # expects the same settings throughout.
-    return replace(shape, uses_defaults=True, order="stop-first", failure_action="pause", port=False, schedule=False)
+    # Without a route, a new site qualifies only once it has been seen to listen, and succeeds as soon as it is healthy.
+    # The oracle expects `rollback` throughout, so the file asks for the monitoring that comes with it.
+    long_monitor = shape.long_monitor or (shape.health_check and not shape.route)
+    return replace(shape, uses_defaults=True, order="start-first", failure_action="rollback", long_monitor=long_monitor)
 
 
 @st.composite
