@@ -8,6 +8,7 @@ from orch_manager.releases.atomic import is_open, only_awaits_promotion
 from orch_manager.releases.migrations import is_finishing_migration
 from orch_manager.releases.pending_removal import finish_pending_removals
 from orch_manager.releases.pods import is_given_up
+from orch_manager.state.queries import name_of
 from orch_manager.state.reconcile_errors import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -72,11 +73,13 @@ class StackPhaseRecorder:
         found = {release_phase(service) for service in services if is_in_release(service)}
         if any(map(is_finishing_migration, services)):  # A pruned migration may need other pruned services.
             found.add(objects.ROLLOUT_PHASE_IN_PROGRESS)
+        if any(_was_scaled_away(service, stack) for service in services):
+            # Otherwise the release would remove the pruned services and become a target for rollbacks, without a test.
+            has_failed = stack.current.phase == objects.ROLLOUT_PHASE_FAILED
+            found.add(objects.ROLLOUT_PHASE_FAILED if has_failed else objects.ROLLOUT_PHASE_IN_PROGRESS)
         phase = min(found, key=_WORST_FIRST.index, default=objects.ROLLOUT_PHASE_SUCCEEDED)
         if stack.current.atomic.HasField("failure") and is_open(stack):
             return  # The leader is about to roll the release back.
-        if stack.current.phase == objects.ROLLOUT_PHASE_FAILED and any(map(_is_unproven_at_zero, services)):
-            return  # Scaling to zero ends the crashes, but must not make the release a target for rollbacks.
         if stack.current.atomic.deadline_unix_ms and only_awaits_promotion(services):
             stack = copy_of(stack)
             stack.current.atomic.deadline_unix_ms = 0
@@ -99,9 +102,12 @@ def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
 
 
-def _is_unproven_at_zero(service: Service) -> bool:
-    """Returns whether a service of the release was scaled to zero before its latest revision had succeeded."""
-    return is_in_release(service) and service.scaled and desired_tasks(service) == 0 and not is_stable(service)
+def _was_scaled_away(service: Service, stack: Stack) -> bool:
+    """Returns whether the release asks for tasks of a service, which was scaled to zero before any had worked."""
+    if desired_tasks(service) != 0 or is_stable(service) or not is_in_release(service):
+        return False
+    declared = (spec for spec in stack.current.spec.services if spec.annotations.name == name_of(service))
+    return any(spec.mode != service.spec.mode for spec in declared)
 
 
 def _set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases.operations import (
     Deploy,
+    DeployWorker,
     Drain,
     FollowAdvice,
     LoseNode,
@@ -17,7 +20,7 @@ from support.simulation.releases.operations import (
     Wait,
 )
 from support.simulation.releases.oracle import Story
-from support.simulation.releases.player import play
+from support.simulation.releases.player import Player, play
 from support.simulation.releases.stacks import Program, Shape
 
 pytestmark = [pytest.mark.slow, pytest.mark.guarantee("the stable revision keeps serving")]
@@ -43,6 +46,25 @@ def test_an_old_database_returns_only_by_a_rollback(then: tuple[Operation, ...])
     script = (Deploy(), Deploy("crashes"), *then, Scale(0), Scale(1))
     assert 1 not in releases(play(DATABASE, *script))
     assert releases(play(DATABASE, *script, RollBackService())) == [1]
+
+
+@pytest.mark.parametrize(("program", "outcome"), [("good", "succeeded"), ("crashes", "failed")])
+def test_a_release_that_is_scaled_to_zero_is_decided_once_it_has_tasks(program: Program, outcome: str) -> None:
+    """Until then, the service that it prunes keeps serving."""
+    script = (Deploy(), Deploy(program, rename=True, hurry=True), Scale(0))
+    story = play(Shape(), *script)
+    assert (story.now.history[2], releases(story)) == ("in progress", [1, 1])
+    assert play(Shape(), *script, Scale(2)).now.history[2] == outcome
+
+
+def test_a_file_without_replicas_succeeds_after_scaling_to_zero() -> None:
+    """That release asks for no tasks, so it has nothing to prove."""
+    with closing(Player(Shape())) as player:
+        player.do(Deploy("crashes", hurry=True))
+        player.do(Scale(0))
+        player.story.world.shape = Shape(replicas=0)
+        player.do(DeployWorker())
+        assert player.story.now.history == {1: "superseded", 2: "succeeded"}
 
 
 def test_start_first_on_a_volume_is_warned_of_once() -> None:

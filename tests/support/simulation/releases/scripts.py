@@ -429,6 +429,16 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes late"),
         Maintain(),
     ),
+    "untried-release-does-not-succeed-at-zero-replicas": (
+        Shape(replicas=3, failure_action="rollback", uses_defaults=True, health_check=False, route=True),
+        Deploy(hurry=True, program="crashes"),
+        Scale(0),
+        DeployWorker(),
+        Deploy(hurry=True),
+        Pause(),
+        Deploy(program="crashes late"),
+        Maintain(),
+    ),
     "predecessor-outlasts-a-manual-rollback": (
         Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
         Deploy(),
