@@ -439,6 +439,7 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes late"),
         Maintain(),
     ),
+    "new-leader-notices-a-lost-node": (Shape(replicas=1), Deploy(), LoseNode(0, hurry=True), ChangeLeader()),
     "predecessor-outlasts-a-manual-rollback": (
         Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
         Deploy(),

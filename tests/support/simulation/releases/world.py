@@ -24,6 +24,8 @@ _REPORT_S = 5
 _CALM_S = MONITOR_S + 10
 #: By then, the status must show that requests fail.
 _NOTICED_S = 40
+#: A new leader gives the nodes this long to find it, and only then replaces the tasks of a lost one.
+_FIRST_HEARTBEAT_S = 30
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,7 @@ class World(Cluster):
         self.removed: set[str] = set()
         #: The volumes whose data was on a removed node, and that the user has not given up.
         self.lost: set[str] = set()
+        self._leader_since_s = 0.0
 
     @property
     def site(self) -> str:
@@ -99,6 +102,7 @@ class World(Cluster):
 
     async def start(self) -> None:
         await super().start()
+        self._leader_since_s = asyncio.get_running_loop().time()
         self.stop_checking()  # those invariants share rules with the manager
         self._tasks.append(asyncio.create_task(self._visit()))
         await asyncio.sleep(1)
@@ -111,6 +115,8 @@ class World(Cluster):
 
     async def settle(self) -> None:
         """Waits until no program that works has started or stopped for a while. Crash loops never end."""
+        if not all(node.connected for node in self.nodes):
+            await asyncio.sleep(self._leader_since_s + _FIRST_HEARTBEAT_S - asyncio.get_running_loop().time())
         last, calm_s = None, 0
         for _ in range(100):
             now = {key for key, each in self.processes.items() if each.role == "site" and "crashes" not in each.program}
