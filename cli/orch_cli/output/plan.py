@@ -44,22 +44,23 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
     for change in sorted(changes, key=_order):
         if change.change in _VERBS:
             verb = "Reusing" if _is_reused(change) else _VERBS[change.change]
-            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{_effect(change)}{_remark(change)}")
+            notes = _in_parentheses(_effect(change), change.remark)
+            lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{notes}")
         elif change.remark:
-            lines.append(f"Keeping {enum_word(ObjectKind, change.kind)} {change.name}{_remark(change)}")
+            lines.append(f"Keeping {enum_word(ObjectKind, change.kind)} {change.name} ({change.remark})")
     return lines
 
 
 def _effect(change: ObjectChange) -> str:
     if any(field.path == "update" for field in change.fields):
-        return " (resuming its paused update)"
+        return "resuming its paused update"
     if change.change != CHANGE_KIND_REPLACE:
         return ""
-    return " (replacing its tasks)" if change.kind == ObjectKind.OBJECT_KIND_SERVICE else " (new content)"
+    return "replacing its tasks" if change.kind == ObjectKind.OBJECT_KIND_SERVICE else "new content"
 
 
-def _remark(change: ObjectChange) -> str:
-    return f" ({change.remark})" if change.remark else ""
+def _in_parentheses(*notes: str) -> str:
+    return f" ({'; '.join(filter(None, notes))})" if any(notes) else ""
 
 
 def _is_reused(change: ObjectChange) -> bool:
@@ -93,7 +94,7 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
             word = "reuse"
         elif change.change == CHANGE_KIND_REPLACE and change.kind != ObjectKind.OBJECT_KIND_SERVICE:
             word = "new content"
-        lines.append(f"{mark} {kind} {change.name}: {word}{_remark(change)}")
+        lines.append(f"{mark} {kind} {change.name}: {word}{_in_parentheses(change.remark)}")
         for field in change.fields:
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""
             lines.append(f"    {field.path}: {field.old_value or '(none)'} -> {field.new_value or '(none)'}{suffix}")

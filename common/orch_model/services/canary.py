@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
-
 from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
 from orch_model.services.rollouts import is_rolling_forward
@@ -61,18 +59,6 @@ def written_volume(spec: ServiceSpec) -> str:
     """Returns the name of a volume on the node that a service's tasks can write to, or an empty string."""
     mounts = (mount for mount in spec.task.container.mounts if not mount.read_only)
     return next((mount.source for mount in mounts if stores_data_on_node(mount)), "")
-
-
-def written_sources(spec: ServiceSpec) -> set[str]:
-    """Returns the named volumes of any kind, and the paths on the host, that a service's tasks can write to."""
-    kinds = types.MOUNT_TYPE_VOLUME, types.MOUNT_TYPE_BIND
-    mounts = (mount for mount in spec.task.container.mounts if mount.type in kinds and not mount.read_only)
-    return {posixpath.normpath(mount.source) for mount in mounts if mount.source and not is_socket(mount)}
-
-
-def is_socket(mount: types.Mount) -> bool:
-    """Returns whether a mount is a socket, such as Docker's, and so has no data. A manager can only go by its name."""
-    return mount.source.endswith(".sock")
 
 
 def canary_count(service: Service, replicas: int) -> tuple[int, bool]:

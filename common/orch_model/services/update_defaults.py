@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 from typing import Final, NamedTuple
 
+from orch_model.services.exclusive_resources import exclusive_resources
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -65,7 +66,7 @@ def add_inferred(spec: ServiceSpec, *, qualifies: bool) -> None:
     if qualifies:
         spec.inferred.qualifies = True
         infer(FAILURE_ACTION)
-        if not exclusive_resource(spec):
+        if not exclusive_resources(spec):
             infer(ORDER)
     if spec.update.order == types.UPDATE_ORDER_START_FIRST:
         infer(ROLLBACK_ORDER)
@@ -86,20 +87,3 @@ def as_written(spec: ServiceSpec) -> ServiceSpec:
     written = copy.deepcopy(spec)
     remove_inferred(written)
     return written
-
-
-def exclusive_resource(spec: ServiceSpec) -> str:
-    """Names a resource that a task cannot share with its replacement, or returns "" if there is none.
-
-    The scheduler does not detect a conflict over the host's network, a device or a static address. It would resolve a
-    conflict over a host port by moving the task to another node, where the port's clients would not find it.
-    """
-    if spec.task.container.namespaces.network == "host":
-        return "the host's network"
-    for port in spec.endpoint.ports:
-        if port.mode == types.PUBLISH_MODE_HOST and port.published_port:
-            return f"host port {port.published_port}"
-    if any(network.ipv4_address or network.ipv6_address for network in spec.task.networks):
-        return "a static address"
-    devices = spec.task.container.devices
-    return f"device {devices[0].host_path}" if devices else ""

@@ -16,14 +16,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_manager.state.task_states import COMPLETE, RUNNING, is_serving, newest
-from orch_model.services.canary import written_sources
+from orch_model.services.exclusive_resources import written_sources
 from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import effective_config
 from orch_model.services.revisions import belongs_to
 from orch_model.services.rollouts import has_unfinished_update
 from orch_model.services.slot_health import has_crashed
 from orch_proto.objects_pb2 import RolloutUpdate, Service, Task
-from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_NONE
 
 #: How often to check whether an awaited heartbeat has arrived. Heartbeats are not stored, so they wake no control loop.
@@ -85,7 +84,7 @@ class FirstBatch:
         The old tasks normally stay until the first batch has passed. Tasks that write to a volume are the exception,
         because two writers must overlap as briefly as possible.
         """
-        if any(written_sources(ServiceSpec(task=task.spec)) for pod in self._pods for task in pod):
+        if any(written_sources(task.spec.container) for pod in self._pods for task in pod):
             return 0
         return self.end_ms()
 

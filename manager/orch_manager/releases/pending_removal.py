@@ -17,15 +17,14 @@ from orch_manager.state.routes import note_last_route
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.network.published_ports import protocol_name
-from orch_model.services.canary import exclusive_volume, written_sources
+from orch_model.services.canary import exclusive_volume
+from orch_model.services.exclusive_resources import exclusive_resources, written_sources
 from orch_model.services.modes import desired_tasks, is_dormant, is_job, is_scheduled, is_standalone
 from orch_model.services.pods import keeps_sidecar_target, pod_revision, sidecar_target
 from orch_model.services.revisions import has_fallback, is_stable, is_waiting
 from orch_proto import defaults
 from orch_proto.objects_pb2 import CAUSE_CRASH_LOOP, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import PUBLISH_MODE_HOST
 
 _ROUTE_PORTS = "ports 80 and 443"
 
@@ -118,15 +117,8 @@ def _place_in_pod(target: str) -> str:
 
 def _exclusive_uses(spec: ServiceSpec) -> set[str]:
     """Returns descriptions of the resources that a service cannot share with the service that replaces it."""
-    uses = {f"volume {source}" for source in written_sources(spec)}
-    for port in spec.endpoint.ports:
-        if port.mode == PUBLISH_MODE_HOST and port.published_port:
-            uses.add(f"host port {port.published_port}/{protocol_name(port.protocol)}")
-    for network in spec.task.networks:
-        uses.update(f"address {address}" for address in (network.ipv4_address, network.ipv6_address) if address)
-    uses.update(f"device {device.host_path}" for device in spec.task.container.devices)
-    if spec.task.container.namespaces.network == "host":
-        uses.add("its ports on the host's network")
+    uses = {f"volume {source}" for source in written_sources(spec.task.container)}
+    uses.update(exclusive_resources(spec))
     if target := sidecar_target(spec.task):
         uses.add(_place_in_pod(target))  # both would listen on the same ports
     if spec.HasField("schedule"):

@@ -18,7 +18,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from orch_manager.state import task_states
-from orch_model.services.canary import canary_count, exclusive_volume, has_canary, written_sources
+from orch_model.services.canary import canary_count, exclusive_volume, has_canary
+from orch_model.services.exclusive_resources import written_sources
 from orch_model.services.modes import Slot, is_job
 from orch_model.services.pods import keeps_sidecar_target
 from orch_model.services.releases import has_new_revision
@@ -140,7 +141,7 @@ def takes_volumes(slot: Slot, service: Service) -> bool:
     if service.spec.update.order == UPDATE_ORDER_START_FIRST:
         return False  # the user lets both revisions use the same files
     # A canary may share a bind mount or a network volume with the stable task of its slot.
-    is_writer = exclusive_volume(service.spec) if has_canary(service) else written_sources(service.spec)
+    is_writer = exclusive_volume(service.spec) if has_canary(service) else written_sources(service.spec.task.container)
     return bool(is_writer) and not is_lost(slot, service)
 
 

@@ -10,14 +10,9 @@ from functools import partial
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.stacks.images import Pin, in_batches, read_config_on_nodes, resolve_in_registry
-from orch_manager.stacks.update_defaults import (
-    ImageVolumes,
-    needed_services,
-    outgoing_containers,
-    takes_traffic,
-    written_mount,
-)
+from orch_manager.stacks.update_defaults import ImageVolumes, needed_services, outgoing_containers, takes_traffic
 from orch_manager.store.tables import StoreReader
+from orch_model.services.exclusive_resources import written_mounts
 from orch_model.services.pods import sidecar_target
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
@@ -36,7 +31,7 @@ def images_to_read(reader: StoreReader, specs: Sequence[ServiceSpec], pins: Mapp
     for spec in specs:
         container, name = spec.task.container, spec.annotations.name
         is_in_pod = name in targets or sidecar_target(spec.task)
-        if written_mount(container) or not (is_in_pod or takes_traffic(spec, needed)):
+        if written_mounts(container) or not (is_in_pod or takes_traffic(spec, needed)):
             continue
         for current in reader.find(Service, name=name):
             for old in (current.spec.task.container, *outgoing_containers(reader, current)):

@@ -14,11 +14,11 @@ from orch_manager.releases.pod_revisions import Member, group_pods
 from orch_manager.state.pods import pod_services
 from orch_manager.store.tables import StoreReader
 from orch_model.services import effects
-from orch_model.services.canary import is_socket
+from orch_model.services.exclusive_resources import exclusive_resources, written_mounts
 from orch_model.services.modes import JOB_MODES, routes_to_tasks
 from orch_model.services.readiness import known_ports
 from orch_model.services.revisions import has_fallback, is_stable
-from orch_model.services.update_defaults import KEYS, add_inferred, exclusive_resource, remove_inferred
+from orch_model.services.update_defaults import KEYS, add_inferred, remove_inferred
 from orch_model.volumes.anonymous import mount_path
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
@@ -52,7 +52,7 @@ def infer_update_settings(reader: StoreReader, members: Sequence[Member], volume
             reason = _disqualification(reader, pod, volumes)
             add_inferred(spec, qualifies=not reason)
             if not spec.update.order:
-                reasons[spec.annotations.name] = reason or f"it uses {exclusive_resource(spec)}"
+                reasons[spec.annotations.name] = reason or f"it uses {exclusive_resources(spec)[0]}"
         else:
             add_inferred(spec, qualifies=False)
     return reasons
@@ -94,20 +94,11 @@ def outgoing_containers(reader: StoreReader, main: Service) -> Iterator[Containe
             yield service.previous.spec.task.container
 
 
-def written_mount(container: ContainerSpec) -> str:
-    """Names a volume or bind mount that a container can write to, such as "volume data". It is "" if there is none."""
-    for mount in container.mounts:
-        if mount.type == types.MOUNT_TYPE_VOLUME and not mount.read_only:
-            return f"volume {mount.source or mount.target}"
-        if mount.type == types.MOUNT_TYPE_BIND and not mount.read_only and not is_socket(mount):
-            return mount.source
-    return ""
-
-
 def written_data(container: ContainerSpec, volumes: ImageVolumes) -> str:
     """Returns why a container may be stateful, such as "writes to volume data", or "" if it is stateless."""
-    if mount := written_mount(container):
-        return f"writes to {mount}"
+    if mounts := written_mounts(container):
+        kind = "volume " if mounts[0].type == types.MOUNT_TYPE_VOLUME else ""
+        return f"writes to {kind}{mounts[0].source or mounts[0].target}"
     if not container.image_digest.startswith("sha256:") and "@" not in container.image_digest:
         return ""  # This is a plan's placeholder for an image that is not built or resolved yet.
     if container.image_digest not in volumes:
@@ -127,8 +118,8 @@ def _disqualification(reader: StoreReader, pod: Sequence[Member], volumes: Image
             return f"{subject} {why}"
         if member is not main and member.spec.update.order == types.UPDATE_ORDER_STOP_FIRST:
             return f"{subject} has order: stop-first"
-        if member is not main and (resource := exclusive_resource(member.spec)):
-            return f"{subject} uses {resource}"
+        if member is not main and (resources := exclusive_resources(member.spec)):
+            return f"{subject} uses {resources[0]}"
     if main.current is not None:
         for container in outgoing_containers(reader, main.current):
             if why := written_data(container, volumes):

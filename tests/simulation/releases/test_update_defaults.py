@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import orch
+from orch_cli.output.plan import change_lines
 from orch_manager.state.objects import copy_spec
 from orch_model.services.rollouts import was_rolled_back
 from orch_model.services.update_defaults import KEYS, as_written
@@ -81,7 +82,7 @@ CASES: dict[str, tuple[Table, Table, tuple[int, ...], str]] = {
         {"ports": [{"target": 80, "published": 80, "mode": "host"}]},
         {},
         (0, ROLLBACK, 0),
-        "it uses host port 80",
+        "it uses host port 80/tcp",
     ),
     "written stop-first": (written(update_config={"order": "stop-first"}), {}, (STOP_FIRST, ROLLBACK, 0), ""),
     "written pause": (written(update_config={"failure_action": "pause"}), {}, (START_FIRST, PAUSE, START_FIRST), ""),
@@ -106,6 +107,7 @@ def test_only_a_stateless_server_starts_first(case: str) -> None:
             update = stack(web, others, "V=2")
             change = await planned(cluster, update)
             assert change.remark == (reason and f"stop-first, because {reason}")
+            assert change_lines([change])[0].count("(") == 1
             assert not [field for field in change.fields if "_config" in field.path]
             history = History(cluster)
             await cluster.deploy(update)
