@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from orch_manager.releases.dependencies import awaited_to_complete
 from orch_manager.state import task_states
 from orch_model.services.modes import JOB_MODES, desired_tasks
 from orch_model.services.pods import sidecar_target
@@ -22,7 +23,6 @@ from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Stack, StackRelease, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
 NOT_RUN = "not run again; --run-jobs would run it"
 
@@ -75,11 +75,8 @@ def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
             elif is_successful(release):
                 names.discard(name)
     # If others depend on a service with `service_completed_successfully`, it is a one-shot task, whatever its history.
-    dependencies = [each for spec in specs.values() for each in spec.depends_on]
-    for each in dependencies:
-        is_awaited = each.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
-        if is_awaited and may_complete(Service(spec=specs.get(each.service))):
-            names.add(each.service)
+    for spec in specs.values():
+        names.update(name for name in awaited_to_complete(spec) if may_complete(Service(spec=specs.get(name))))
     return names
 
 

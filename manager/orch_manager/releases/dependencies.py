@@ -29,6 +29,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Wait,
 )
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
 
 UNCHECKED = "waits for its dependencies"
@@ -221,7 +222,7 @@ def _has_met_condition(task: Task, condition: DependencyCondition.ValueType) -> 
 
 def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bool:
     """Returns whether a task meets the condition now or has completed."""
-    is_up = task_states.should_run(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
+    is_up = task_states.has_live_process(task)
     return _has_met_condition(task, condition) and (is_up or task.status.state == task_states.COMPLETE)
 
 
@@ -244,10 +245,19 @@ def keep_stalled_wait(edited: Service, service: Service) -> None:
     """Keeps a new revision waiting for a paused or rolled-back dependency after a change such as a restart or a label.
 
     Such a change restarts the wait in `edited`, which would then ignore what has already happened to the dependency.
+    If the dependency is a migration, a further revision keeps waiting too, because it still lacks the new schema.
     """
-    is_same_new_revision = edited.revision == service.revision and not is_stable(service)
-    if is_same_new_revision and is_waiting(edited) and service.rollout.wait.reason == WAIT_REASON_STOPPED_ROLLOUT:
-        edited.rollout.wait.since_unix_ms = service.rollout.wait.since_unix_ms
+    wait = service.rollout.wait
+    if wait.reason != WAIT_REASON_STOPPED_ROLLOUT or is_stable(service) or not is_waiting(edited):
+        return
+    if edited.revision == service.revision or wait.service in awaited_to_complete(edited.spec):
+        edited.rollout.wait.since_unix_ms = wait.since_unix_ms
+
+
+def awaited_to_complete(spec: ServiceSpec) -> set[str]:
+    """Returns the names of the services that a spec depends on with ``service_completed_successfully``."""
+    completes = DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
+    return {dependency.service for dependency in spec.depends_on if dependency.condition == completes}
 
 
 def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:

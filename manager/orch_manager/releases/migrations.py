@@ -5,7 +5,8 @@ A *migration* is a job without a schedule, or a one-shot service that another se
 running tasks have exited, whether they succeed or fail. A task that fails is not retried.
 
 `Wait.migrations` names the awaited services. A service waits for its own earlier run, and for the migrations that are
-no longer in the stack file, because a new service may be such a migration under a new name.
+no longer in the stack file, because a new service may be such a migration under a new name. A database
+waits for the migrations that depend on it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from functools import cache, partial
 from typing import Final
 
 from orch_manager.releases.completed_work import may_complete
-from orch_manager.releases.dependencies import UNCHECKED, with_obstacle
+from orch_manager.releases.dependencies import UNCHECKED, awaited_to_complete, with_obstacle
 from orch_manager.releases.pending_removal import as_removed
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
@@ -25,7 +26,6 @@ from orch_model.services.revisions import is_stable, is_waiting
 from orch_model.services.rollouts import RolloutEvent, set_wait, transition
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import WAIT_REASON_MIGRATION, Node, Service, Task, Wait
-from orch_proto.types_pb2 import DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
 #: The most tasks that the message of a wait lists at a time.
 _NAMED_TASKS: Final = 5
@@ -41,7 +41,7 @@ def running_migrations(reader: StoreReader, services: Iterable[Service]) -> list
         is_migration = is_job(service) or (
             may_complete(service) and name_of(service) in awaited_names(service.stack_id)
         )
-        if is_migration and any(map(is_running, reader.find(Task, service_id=service.id))):
+        if is_migration and any(map(task_states.has_live_process, reader.find(Task, service_id=service.id))):
             found.append(service)
     return found
 
@@ -50,16 +50,23 @@ def _awaited_names(reader: StoreReader, stack_id: str) -> set[str]:
     """Returns the names of the services whose completion a service of a stack depends on, or is waiting for."""
     names: set[str] = set()
     for service in reader.find(Service, stack_id=stack_id):
-        names.update(service.rollout.wait.migrations)
-        for dependency in service.spec.depends_on:
-            if dependency.condition == DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
-                names.add(dependency.service)
+        names.update(service.rollout.wait.migrations, awaited_to_complete(service.spec))
     return names
 
 
-def is_running(task: Task) -> bool:
-    """Returns whether a task's process has started, has not exited, and has not been told to stop."""
-    return task_states.should_run(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
+def _depends_on(migration: Service, service: Service) -> bool:
+    """Returns whether a migration has a service, which is usually its database, in its ``depends_on``."""
+    return any(dependency.service == name_of(service) for dependency in migration.spec.depends_on)
+
+
+def migrations_using(reader: StoreReader, service: Service, migrations: Iterable[Service]) -> list[Service]:
+    """Returns those of `migrations` that an update of `service` would interrupt, because they depend on it.
+
+    There are none while the service is down, because a migration may then be waiting for the update that repairs it.
+    """
+    dependents = [each for each in migrations if _depends_on(each, service)]
+    is_up = bool(dependents) and any(map(task_states.is_serving, reader.find(Task, service_id=service.id)))
+    return dependents if is_up else []
 
 
 def is_finishing_migration(service: Service) -> bool:
@@ -84,9 +91,10 @@ def wait_for_migrations(
     Args:
         reader: The state before the change.
         edited: The new version of a service, which is modified.
-        migrations: The `running_migrations` to consider: the service itself, and those that its stack file has dropped.
+        migrations: The `running_migrations` to consider: the service itself, those that depend on it, and those that
+            its stack file has dropped.
         now_ms: The time of the change, in Unix milliseconds.
-        is_rollback: Whether the change is a rollback, which restores servers without waiting.
+        is_rollback: Whether the change is a rollback, which restores a server at once unless a migration needs it.
 
     Returns:
         The new wait, or None if the service has no migration to wait for.
@@ -98,8 +106,8 @@ def wait_for_migrations(
     gets_new_tasks = stored is None or stored.spec_version != edited.spec_version or is_waiting(stored)
     if gets_new_tasks and not (edited.rollout.is_skipped or edited.is_pending_removal):
         runs_once = is_job(edited) or may_complete(edited)
-        if runs_once or not (is_rollback or is_stable(edited)):
-            awaited += [each for each in migrations if each.id != edited.id]
+        awaits_all = runs_once or not (is_rollback or is_stable(edited))
+        awaited += [each for each in migrations if each.id != edited.id and (awaits_all or _depends_on(each, edited))]
     wait = _wait_for(reader, edited, awaited)
     if wait is not None:
         wait.since_unix_ms = edited.rollout.wait.since_unix_ms or now_ms
@@ -132,19 +140,19 @@ def with_migrations_checked(reader: StoreReader, service: Service, now_ms: int) 
 
 def _wait_for(reader: StoreReader, service: Service, migrations: Sequence[Service]) -> Wait | None:
     """Returns a service's `Wait` for the `migrations` that are still running, or None if all have finished."""
-    tasks = {name_of(each): _unfinished_tasks(reader, each, service) for each in migrations}
-    names = [name for name in tasks if tasks[name]]
-    if not names:
+    running = [each for each in migrations if _unfinished_tasks(reader, each, service)]
+    if not running:
         return None
-    first = names[0]
-    if first == name_of(service) and not service.is_pending_removal:
-        subject = "the migration that is still running"
-        command = f"orch kill {' '.join(sorted(map(slot_name, tasks[first]))[:_NAMED_TASKS])}"
+    first, names = running[0], list(map(name_of, running))
+    is_own_run = first.id == service.id and not service.is_pending_removal
+    which = "that" if is_own_run else f"{names[0]}, which"
+    if is_own_run or _depends_on(first, service):
+        slots = sorted(map(slot_name, _unfinished_tasks(reader, first, service)))
+        command = f"orch kill {' '.join(slots[:_NAMED_TASKS])}"
     else:
-        subject = f"the migration {first}, which is still running"
-        command = f"orch service rm {first}"
-    message = f"waits for {subject}; to stop it instead, run `{command}`"
-    return Wait(reason=WAIT_REASON_MIGRATION, service=first, message=message, migrations=names)
+        command = f"orch service rm {names[0]}"
+    message = f"waits for the migration {which} is still running; to stop it instead, run `{command}`"
+    return Wait(reason=WAIT_REASON_MIGRATION, service=names[0], message=message, migrations=names)
 
 
 def _unfinished_tasks(reader: StoreReader, migration: Service, waiting: Service) -> list[Task]:

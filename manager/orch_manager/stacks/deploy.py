@@ -22,7 +22,7 @@ from orch_manager.releases.changes import with_new_run, with_new_spec
 from orch_manager.releases.completed_work import NOT_RUN, completed_in_history, may_complete, runs_once, skip_run
 from orch_manager.releases.dependencies import restarts_with, start_waiting
 from orch_manager.releases.kept_access_rules import kept_access_rule_warnings
-from orch_manager.releases.migrations import running_migrations, wait_for_migrations
+from orch_manager.releases.migrations import migrations_using, running_migrations, wait_for_migrations
 from orch_manager.releases.pauses import with_update_resumed
 from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
@@ -201,6 +201,9 @@ class DeploymentPlanner:
             awaited = [each for each in undeclared if name_of(each) in pruned or self._may_be_renamed(each, item)]
             if item.id in migrations:
                 awaited.append(migrations[item.id])
+            if not self._request.force:
+                using = migrations_using(self._reader, item, migrations.values())
+                awaited += [each for each in using if each not in awaited]
             wait = wait_for_migrations(self._reader, item, awaited, self._now_ms, is_rollback=bool(self._restored))
             if wait and wait.service not in pruned:  # A pruned migration has its own line in the plan.
                 change = changes[item.id]

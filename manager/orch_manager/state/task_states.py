@@ -60,6 +60,11 @@ def is_serving(task: Task) -> bool:
     return task.status.state == RUNNING == task.desired_state
 
 
+def has_live_process(task: Task) -> bool:
+    """Returns whether a task's process has started, has not exited, and has not been told to stop."""
+    return should_run(task) and STARTING <= task.status.state <= RUNNING
+
+
 def is_terminal(task: Task) -> bool:
     """Returns whether the task's observed state is terminal."""
     return task.status.state > RUNNING

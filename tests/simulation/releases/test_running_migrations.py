@@ -48,6 +48,14 @@ def release(number: int, kind: str, name: str = "migrate") -> StackSpec:
     return stack(*services)
 
 
+def with_database(number: int, kind: str, database: int) -> StackSpec:
+    spec = release(number, kind)
+    spec.services[1].depends_on.add(service="shop_db", required=True)
+    db = service("db", 1)
+    db.task.container.env.append(f"V={database}")
+    return stack(*spec.services, db)
+
+
 def running(cluster: Cluster) -> list[str]:
     """Returns the programs that run on the nodes, such as "web 1"."""
     tasks = (cluster.store.get(Task, key) or Task() for agent in cluster.agents for key in agent.running())
@@ -245,6 +253,66 @@ def test_a_new_label_does_not_end_the_wait_for_a_rolled_back_migration(kind: str
             assert running(cluster) == ["web 1"]
             await request(cluster, "shop_web", restart=True)
             assert running(cluster) == ["web 1"]
+
+    run(scenario())
+
+
+@of_each_kind
+def test_a_further_revision_does_not_end_the_wait_for_a_rolled_back_migration(kind: str) -> None:
+    async def scenario() -> None:
+        async with migrating(kind) as cluster:
+            await request(cluster, "shop_migrate", rollback=True)
+            await end(cluster, state=task_states.FAILED)
+            spec = copy_spec(cluster.web.spec)
+            spec.task.container.env[0] = "V=3"
+            await request(cluster, spec=Spec(service=spec))
+            assert running(cluster) == ["web 1"]
+            await cluster.deploy(release(3, kind))
+            await end(cluster)
+            assert running(cluster) == ["web 3"]
+
+    run(scenario())
+
+
+@of_each_kind
+@pytest.mark.parametrize("how", ["same migration", "new migration", "forced", "rollback"])
+def test_a_database_is_not_replaced_under_its_running_migration(kind: str, how: str) -> None:
+    async def scenario() -> None:
+        async with deployed(with_database(1, kind, 1)) as cluster:
+            await end(cluster)
+            await cluster.deploy(with_database(2, kind, 2))
+            number = 3 if how == "new migration" else 2
+            if how == "rollback":
+                await roll_back(cluster)
+            else:
+                for _ in range(2):
+                    await cluster.deploy(with_database(number, kind, 3))
+            assert running(cluster) == ["db 2", "migrate 2", "web 1"]
+            assert "`orch kill shop_migrate.1`" in wait_message(cluster, "db")
+            if how == "forced":
+                await cluster.manager.control.stacks.apply(
+                    ApplyStackRequest(spec=with_database(2, kind, 3), force=True)
+                )
+                await asyncio.sleep(15)
+                assert "db 3" in running(cluster)
+            await end(cluster)
+            await end(cluster)
+            assert running(cluster) == (["db 1", "web 1"] if how == "rollback" else ["db 3", f"web {number}"])
+            assert has_succeeded(cluster)
+
+    run(scenario())
+
+
+def test_the_repair_of_a_database_does_not_wait_for_its_migration() -> None:
+    """The migration may be waiting for the database."""
+
+    async def scenario() -> None:
+        async with deployed(with_database(1, JOB, 1)) as cluster:
+            cluster.behaviour.broken_env = "V=1"
+            await end(cluster, "db", task_states.FAILED)
+            assert running(cluster) == ["migrate 1"]
+            await cluster.deploy(with_database(1, JOB, 2))
+            assert running(cluster) == ["db 2", "migrate 1"]
 
     run(scenario())
 

@@ -22,7 +22,6 @@ from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
-from orch_manager.releases.migrations import is_running
 from orch_manager.state import task_states
 from orch_model.job_runs import describe_run, is_between_runs
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
@@ -81,8 +80,9 @@ def let_finish(context: ServiceContext) -> Decisions:
     """
     decisions = Decisions()
     for task in filter(task_states.should_run, context.tasks):
-        reason = _eviction_reason(task, context, decisions) if is_running(task) else "its run has been superseded"
-        if reason:
+        if not task_states.has_live_process(task):
+            decisions.stop(task, "its run has been superseded")
+        elif reason := _eviction_reason(task, context, decisions):
             decisions.stop(task, reason)
     return decisions
 
