@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_model.services.modes import Slot, slot_of
-from orch_model.services.restart import has_outlasted_history
+from orch_model.services.modes import Slot, is_standalone, slot_of
+from orch_model.services.restart import has_outlasted_history, is_clean_exit
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import TaskSpec
@@ -41,13 +41,14 @@ def not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tupl
         slot = slot_of(task)
         if slot not in occupied and is_current(task, service):
             by_slot.setdefault(slot, []).append(task)
-    done, exhausted = [], []
+    done: list[Task] = []
+    exhausted: list[Task] = []
     for tasks in by_slot.values():
         last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
         never_restarts = policy.condition == RestartCondition.RESTART_CONDITION_NONE
         if last.status.state == TASK_STATE_COMPLETE:
             if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
-                done.append(last)
+                (exhausted if _has_quit_early(last) else done).append(last)
         elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED):
             has_used_attempts = 0 < policy.max_attempts < len(tasks) or has_outlasted_history(last, policy)
             if never_restarts or has_used_attempts:
@@ -59,7 +60,7 @@ def has_finished_its_work(task: Task) -> bool:
     """Returns whether a task that exited with code 0 was meant to exit.
 
     That is the case if its restart policy does not restart it after success, or only after a long delay, as a periodic
-    task.
+    task. A server must also have run for a while.
     """
     policy = task.spec.restart
     runs_once = policy.condition in (
@@ -67,7 +68,13 @@ def has_finished_its_work(task: Task) -> bool:
         RestartCondition.RESTART_CONDITION_ON_FAILURE,
     )
     is_periodic = policy.delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
-    return task.desired_state <= TASK_STATE_SHUTDOWN and (runs_once or is_periodic)
+    return task.desired_state <= TASK_STATE_SHUTDOWN and (runs_once or is_periodic) and not _has_quit_early(task)
+
+
+def _has_quit_early(task: Task) -> bool:
+    """Returns whether a task that exited with code 0 had only just started, although it has a route or a port."""
+    is_service = not is_standalone(task) and not task.HasField("job_iteration")
+    return is_service and bool(task.endpoint.spec.routes or task.endpoint.spec.ports) and not is_clean_exit(task)
 
 
 def given_up_at_ms(node: Node, spec: TaskSpec) -> int:

@@ -332,7 +332,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task], since_ms: int) -> Ser
 def permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     """Returns a failure message and the task's ID for the most recent of the tasks that will not be restarted."""
     last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
-    why = _status_text(last)
+    why = f"exit code 0 ({exit_advice(last)})" if last.status.state == TASK_STATE_COMPLETE else _status_text(last)
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
@@ -378,6 +378,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task], since_ms
         failures = (task for task in ended if has_crashed(task) or is_overdue(task))
         failed = max(failures, key=lambda task: task.status.timestamp_unix_ms, default=None)
         reason = service.rollout.update.message or "the update did not succeed"
+        reason = reason.replace("rollback completed", "it was rolled back")  # Swarm's wording sounds like a success.
         is_paused = _BY_UPDATE[update_state(service)] == PAUSED
         # Name only the task that caused it: after a pause that task has the current spec, and after a rollback it has
         # the abandoned spec.

@@ -254,17 +254,46 @@ async def test_a_task_that_exits_before_it_is_ready_has_not_ended_on_purpose(wor
     assert await deploy(world, web=published(backend(2, "ends on purpose", port=0))) == "failed"
 
 
-@simulated
-async def test_a_server_that_exits_with_code_0_at_once_is_rolled_back(world: Pods) -> None:
+@pytest.mark.parametrize("restart", ["always", "on-failure", "no"])
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+def test_a_server_that_exits_with_code_0_at_once_is_rolled_back(restart: str, order: str) -> None:
     """It has put itself in the background, or printed its usage."""
-    await world.release(web=published(backend(1, failure_action="rollback")))
-    deployment = await world.submit(web=published(backend(2, "completes", failure_action="rollback")))
+
+    def server(release: int, program: str) -> Entry:
+        return published(backend(release, program, failure_action="rollback", order=order)) | {"restart": restart}
+
+    async def scenario(world: Pods) -> None:
+        await world.release(web=server(1, "good"))
+        deployment = await world.submit(web=server(2, "completes"))
+        result = await Operation().wait(world.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
+        await asyncio.sleep(30)
+        assert backends(world) == {tasks_of(world, 1)[-1].id}
+        assert result.status == "failed"
+        assert "it was rolled back (web.1 exited with code 0" in result.text
+        assert "code 0" in str(await world.api.cluster.status("shop"))
+
+    simulated(scenario)()
+
+
+@simulated
+async def test_a_server_that_exits_with_code_0_at_once_fails_its_first_deploy(world: Pods) -> None:
+    """Its restart policy does not make it a one-shot service."""
+    deployment = await world.submit(web=published(backend(1, "completes")) | {"restart": "on-failure"})
     result = await Operation().wait(world.api.stacks.wait(deployment, timeout_s=TIMEOUT_S))
-    await asyncio.sleep(30)
-    assert backends(world) == {tasks_of(world, 1)[-1].id}
     assert result.status == "failed"
-    assert "exited with code 0" in result.text
-    assert "code 0" in str(await world.api.cluster.status("shop"))
+    assert "code 0" in result.text
+
+
+@simulated
+async def test_a_drain_does_not_wait_for_the_new_task_of_a_paused_update(world: Pods) -> None:
+    """The stable revision moves to another node, and serves throughout."""
+    await fail_to_listen(world, impatient(backend(2, "never listens", order="start-first", failure_action="pause")))
+    [old] = tasks_of(world, 1)
+    await world.api.nodes.drain(old.node_id)
+    for _ in range(30):
+        await asyncio.sleep(1)
+        assert backends(world)
+    assert backends(world) == {tasks_of(world, 1)[-1].id} != {old.id}
 
 
 @simulated

@@ -315,7 +315,7 @@ def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) ->
         for other in others:
             if _replaces_gracefully(slots, other, best):
                 is_update = slots.is_outdated(other)
-                if is_update and _gives_way(slots, best):
+                if is_update and _gives_way(slots, best, other):
                     decisions.stop(best, "its update has failed")
                     shut_down.add(best.id)
                     break
@@ -345,10 +345,11 @@ def _replaces_gracefully(slots: Slots, old: Task, new: Task) -> bool:
     return slots.is_outdated(old) and not slots.is_outdated(new)
 
 
-def _gives_way(slots: Slots, task: Task) -> bool:
+def _gives_way(slots: Slots, task: Task, old: Task) -> bool:
     """Returns whether a failed task of the new revision must be stopped so that the old task keeps the slot.
 
-    This applies only while the update is paused. The new task would otherwise get requests between its crashes.
+    This applies only while the update is paused. The new task would otherwise get requests between its crashes. If
+    the old task must leave its node, a new task that has not started gives way too, because it may never start.
     """
     service = slots.service
     slot = slot_of(task)
@@ -358,7 +359,7 @@ def _gives_way(slots: Slots, task: Task) -> bool:
     attempts += slots.context.sidecar_tasks.get(slot, ())
     has_crashed = any(has_crashed_unchecked(each, service) for each in attempts)
     if task.status.state != task_states.RUNNING:
-        return has_crashed
+        return has_crashed or old.id in slots.deferred
     has_failed = has_crashed or is_paused_by_failure(service)
     return has_failed and slots.context.now_ms < slots.takeover_time_ms(task)
 
@@ -396,7 +397,9 @@ def _track_graceful_replacements(slots: Slots, decisions: Decisions, shut_down: 
                 decisions.actions.append(SetGracefulReplacement(task, is_active))
             needs_successor = is_deferred and not has_successor
             if needs_successor and graceful_replacement.drains_start_first(context):
-                decisions.actions.append(Create(slot, f"replaces a task: {eviction_of(task, context).reason}"))
+                reason = f"replaces a task: {eviction_of(task, context).reason}"
+                is_stable = _is_paused(slots) and belongs_to(task, slots.service.previous)
+                decisions.actions.append(Create(slot, reason, is_stable=is_stable))
 
 
 # ---- tasks that wait in READY ------------------------------------------------------------------------
