@@ -1,4 +1,4 @@
-"""Finds the requests that have reached a task but have got no response, from the proxy's counters.
+"""Derives from the proxy's counters which requests have reached a task but have had no response.
 
 HAProxy has no counter for them: its count of client aborts includes downloads that were cancelled, and its count of
 open requests includes WebSockets and streams. But it counts a server's response as soon as the headers arrive. A

@@ -152,7 +152,7 @@ def _failures_count_from_s(plan: HealthPlan, view: HealthView) -> float:
     return plan.start_period_s + min(plan.interval_s, plan.start_interval_s)
 
 
-def next_look_in_s(age_s: float) -> float:
+def readiness_delay_s(age_s: float) -> float:
     """Returns the seconds until the next readiness check of a task with this uptime.
 
     The delay is a fifth of the uptime, so it adds at most that share to any start, and a slow start costs few probes.
@@ -171,7 +171,7 @@ def next_probe_in_s(plan: HealthPlan, view: HealthView, age_s: float) -> float:
     quick_s = min(plan.interval_s, plan.start_interval_s)
     first_s = min(quick_s / 10, 1.0)
     if plan.gates_traffic:
-        delay_s = min(next_look_in_s(age_s), quick_s if view.was_probed else first_s)
+        delay_s = min(readiness_delay_s(age_s), quick_s if view.was_probed else first_s)
         # Probe as soon as a failure counts, so that a broken task does not take longer to fail with every retry.
         counts_in_s = _failures_count_from_s(plan, view) - age_s
         return min(delay_s, counts_in_s) if counts_in_s > 0 else delay_s

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from typing import Final
 
 from orch_agent.task.context import TaskContext
-from orch_agent.task.health import next_look_in_s
+from orch_agent.task.health import readiness_delay_s
 from orch_agent.task.status import StatusTracker
 from orch_model.services.readiness import describe_ports, has_own_ports, overdue_error, target_ports
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 
-#: The range from which Linux picks a port for a program that asks for any (net.ipv4.ip_local_port_range). The next task
+#: The range from which Linux picks a port for a process that asks for any (net.ipv4.ip_local_port_range). The next task
 #: of the service would get a different one.
 _EPHEMERAL: Final = range(32768, 61000)
 #: The longest time between two scans while a task waits for its ports.
@@ -44,12 +44,12 @@ class PortMonitor:
         if not has_own_ports(self._task()):
             return
         # After an agent restart, the task is old, and its next regular scan may be minutes away.
-        delay_s = next_look_in_s(0)
+        delay_s = readiness_delay_s(0)
         while True:
             await asyncio.sleep(delay_s)
             if self._tracker.status.state == types.TASK_STATE_RUNNING:
                 await self.scan()
-            delay_s = min(next_look_in_s(self._tracker.age_s()), defaults.PORT_SCAN_MAX_MS / 1000)
+            delay_s = min(readiness_delay_s(self._tracker.age_s()), defaults.PORT_SCAN_MAX_MS / 1000)
 
     async def wait_until_listening(self) -> None:
         """Waits until the task listens on the ports in its `port_wait`, and keeps the closed ones in its status.
@@ -61,7 +61,7 @@ class PortMonitor:
         began_s = tracker.age_s() - tracker.frozen_s()
         waited_s = 0.0
         while True:
-            await asyncio.sleep(min(next_look_in_s(waited_s), _WAITING_SCAN_S))
+            await asyncio.sleep(min(readiness_delay_s(waited_s), _WAITING_SCAN_S))
             waited_s = tracker.age_s() - tracker.frozen_s() - began_s
             await self.scan()
             wait = self._task().port_wait  # The leader clears it if the user turns the wait off.

@@ -90,7 +90,7 @@ class _Records:
 
     @cached_property
     def tasks(self) -> Addresses:
-        """The answer for ``tasks.NAME``. A clustered program may need it before it can become ready."""
+        """The answer for ``tasks.NAME``. A clustered application may need it before it can become ready."""
         return _merge(map(_addresses_of, self.service.endpoints or self.service.starting))
 
     @cached_property

@@ -44,7 +44,7 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
     Raises:
         FailedPrecondition: the cluster has no backup target, a volume's data would not be a single local copy, only
             some volumes of a task or pod would have a standby, or automatic failover would not be safe. A changed
-            policy must also suit the stable revisions of those services.
+            policy must also be valid for the stable revisions of those services.
     """
     after = PendingState(reader)
     mounting_services: list[Service] = []

@@ -114,9 +114,8 @@ def write_spec(
     if spec.task.force_update > service.spec.task.force_update and not rollback:
         found += _note_restart(transaction, service, edited, now_ms)
     else:
-        wait_for_migrations(
-            transaction, edited, running_migrations(transaction, [service]), now_ms, is_rollback=rollback
-        )
+        migrations = running_migrations(transaction, [service])
+        wait_for_migrations(transaction, edited, migrations, now_ms, is_rollback=rollback)
     about_access += declare_access_rules(transaction, written, [] if rollback else [name_of(edited)], what)
     found += about_access + data_warnings(transaction, written)
     for each in written:

@@ -6,7 +6,7 @@ docs/decisions/0097-revisions.md explains the model. The modules, in the order i
 - `dependencies` makes a new revision wait for the services in `depends_on`, and `migrations` makes it wait for a
   migration that is still running.
 - `revision_choice` decides which revision a slot gets when it needs a task.
-- `first_batch` decides when the first new tasks have worked for long enough that the update can go on.
+- `first_batch` decides when the first new tasks have worked for long enough that the update can continue.
 - `service_phases` and `error_rate_analysis` evaluate a rollout by its tasks and its responses, and store the result.
   `stack_phases` combines the results into the phase of the stack's release.
 - `routes_and_ports` keeps old routes and ports served during a rollout, and `pending_removal` removes the services

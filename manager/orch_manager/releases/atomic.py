@@ -52,7 +52,7 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
     """
     since_ms = stack.current.deployed_at_unix_ms
 
-    def is_stopped(service: Service) -> bool:
+    def has_halted(service: Service) -> bool:
         is_rolled_back = was_rolled_back(service) and service.rollout.update.started_at_unix_ms >= since_ms
         return has_paused_update(service) or is_rolled_back
 
@@ -62,16 +62,15 @@ def failure_of(reader: StoreReader, stack: Stack) -> ReleaseFailure:
 
     def blame(service: Service) -> tuple[bool, ...]:
         """Returns a sort key. The service with the highest one is the most likely cause."""
-        has_failed = service.rollout.phase in UNSUCCESSFUL or is_stopped(service)
+        has_failed = service.rollout.phase in UNSUCCESSFUL or has_halted(service)
         # All members of a pod stop together, and the crash of a main task also ends its sidecars.
         has_crashed = has_failed and last_crash(service) is not None
         is_first = has_crashed and not sidecar_target(service.spec.task)
-        is_unfinished = is_undecided(service)
-        return has_failed, has_crashed, is_first, is_unfinished, not is_waiting(service)
+        return has_failed, has_crashed, is_first, is_undecided(service), not is_waiting(service)
 
     service = max(filter(is_in_release, reader.find(Service, stack_id=stack.id)), key=blame, default=Service())
     task = last_crash(service) or reader.get(Task, service.rollout.evaluation.task_id) or Task()
-    if is_stopped(service):
+    if has_halted(service):
         reason = service.rollout.update.message
     elif service.rollout.phase in UNSUCCESSFUL:
         reason = request_failure(service) or "it has failed"

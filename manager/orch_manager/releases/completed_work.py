@@ -62,7 +62,7 @@ def runs_once(spec: ServiceSpec, current: Service | None) -> bool:
 
 
 def completed_in_history(stack: Stack, restored: StackRelease) -> set[str]:
-    """Returns the names of the one-shot services in the release `restored`, judging by the stack's history."""
+    """Returns the names of the one-shot services in the release `restored`, according to the stack's history."""
     specs = {spec.annotations.name: spec for spec in restored.spec.services}
     names: set[str] = set()
     for release in reversed(stack.history):  # oldest first, so that later releases override earlier ones

@@ -269,15 +269,9 @@ def with_obstacle(service: Service, found: Wait | None, now_ms: int) -> Service:
             edited.rollout.update.started_at_unix_ms = now_ms  # the wait does not count towards the rollout
             edited.idle_since_unix_ms = 0
     elif (found.message, found.migrations) != (service.rollout.wait.message, service.rollout.wait.migrations):
-        wait = Wait(
-            reason=found.reason,
-            service=found.service,
-            message=found.message,
-            migrations=found.migrations,
-            since_unix_ms=service.rollout.wait.since_unix_ms or now_ms,
-            accepts_stable=service.rollout.wait.accepts_stable,
-        )
-        set_wait(edited, wait)
+        set_wait(edited, found)
+        edited.rollout.wait.since_unix_ms = service.rollout.wait.since_unix_ms or now_ms
+        edited.rollout.wait.accepts_stable = service.rollout.wait.accepts_stable
     return edited
 
 

@@ -2,7 +2,7 @@
 
 `Comparison` is the rule, and does no I/O. `ErrorRateAnalyzer` applies the rule on the leader: it fails a rollout, keeps
 an undecided rollout from completing, and promotes a canary that has done well. The counts stay in the leader's memory,
-and only the stable revision's baseline and the result are stored. See docs/decisions/0118-judging-by-answers.md.
+and only the stable revision's baseline and the result are stored. See docs/decisions/0118-good-answers.md.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class _Count:
     passed_ms: int = 0
 
     def awaits_decision(self, comparison: Comparison) -> bool:
-        """Returns whether the update is undecided, and has not been for so long that it must go on regardless."""
+        """Returns whether the update is undecided, and has not been for so long that it must continue regardless."""
         if not comparison.is_undecided():
             self.undecided_s = math.inf
             return False
@@ -232,7 +232,7 @@ class ErrorRateAnalyzer:
         return min(filter(None, self._promotions_ms.values()), default=None)
 
     def first_batch_age_ms(self, reader: StoreReader, service: Service) -> int:
-        """Returns how long a new task must have served before its requests allow the update to go on.
+        """Returns how long a new task must have served before its requests allow the update to continue.
 
         The stable tasks stay until then, so a revision that does not answer replaces none of them. The result is 0 as
         soon as the new revision has answered well, and for a service without traffic.

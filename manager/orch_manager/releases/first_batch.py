@@ -20,9 +20,9 @@ from orch_model.services.exclusive_resources import written_sources
 from orch_model.services.modes import Slot, monitor_ms, slot_of
 from orch_model.services.releases import effective_config
 from orch_model.services.revisions import belongs_to
-from orch_model.services.rollouts import has_unfinished_update
+from orch_model.services.rollouts import has_unfinished_update, was_rolled_back
 from orch_model.services.slot_health import has_crashed
-from orch_proto.objects_pb2 import RolloutUpdate, Service, Task
+from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HEALTH_STATE_HEALTHY, HEALTH_STATE_NONE
 
 #: How often to check whether an awaited heartbeat has arrived. Heartbeats are not stored, so they wake no control loop.
@@ -119,8 +119,7 @@ def monitored_until_ms(task: Task, service: Service, heartbeats: Heartbeats) -> 
 
     The result is 0 if the task need not be monitored: it is healthy, has completed, or belongs to a rollback.
     """
-    is_rollback = service.rollout.update.kind != RolloutUpdate.KIND_UPDATE or not has_unfinished_update(service)
-    if is_rollback or task.status.state == COMPLETE:
+    if was_rolled_back(service) or not has_unfinished_update(service) or task.status.state == COMPLETE:
         return 0
     if task.status.state != RUNNING:  # a sidecar that has crashed or is starting, beside a main task that runs
         return task.status.timestamp_unix_ms + monitor_ms(effective_config(service))

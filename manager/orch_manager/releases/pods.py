@@ -63,10 +63,8 @@ def with_rollout_of(sidecar: Service, main: Service, now_ms: int) -> Service:
     edited = copy_of(sidecar)
     if not has_unfinished_update(sidecar) and not has_unfinished_update(main):
         return edited
-    if (
-        has_unfinished_update(main)
-        and sidecar.rollout.update.started_at_unix_ms != main.rollout.update.started_at_unix_ms
-    ):
+    is_other_update = sidecar.rollout.update.started_at_unix_ms != main.rollout.update.started_at_unix_ms
+    if has_unfinished_update(main) and is_other_update:
         start_evaluation(edited, now_ms)
     copy_update(main, edited)
     return edited

@@ -257,7 +257,7 @@ def _assign(key: _Key, claimants: Sequence[_Claimant]) -> None:
 
 
 def _note_old_service(key: _Key, new: _Claimant, others: Sequence[_Claimant], server: _Claimant | None) -> None:
-    """Chooses the old service that gives a new service its baseline error rate, in place of a stable revision."""
+    """Records which old service provides the baseline error rate for a new service, which has no stable revision."""
     if new.old_service_id or new.service.HasField("stable_revision") or not new.declared[key].route.port:
         return
     for other in others:

@@ -105,8 +105,8 @@ def _remember_ports(reader: StoreReader, service: Service, edited: Service, task
     To save writes, the ports are stored only when the phase changes. The exception is a task whose wait for a port has
     timed out, because the remaining slots should not wait for that port too.
     """
-    has_waited_in_vain = any(task.status.closed_ports and task_states.is_serving(task) for task in tasks)
-    if edited.rollout.phase == service.rollout.phase and not has_waited_in_vain:
+    has_timed_out = any(task.status.closed_ports and task_states.is_serving(task) for task in tasks)
+    if edited.rollout.phase == service.rollout.phase and not has_timed_out:
         return
     known = known_ports(service, reader.find(Task, service_id=service.id))
     if known is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -62,9 +61,8 @@ async def read_image_volumes(
 async def _read(
     calls: NodeCallClient, images: Mapping[str, str], credentials_for: _Credentials | None, digest: str
 ) -> list[str] | None:
-    if config_json := await read_config_on_nodes(calls, digest):
-        with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            return [str(path) for path in json.loads(config_json)["config"].get("Volumes") or ()]
+    if (paths := await read_config_on_nodes(calls, digest, "Volumes")) is not None:
+        return paths
     if "@" in digest and images[digest] and credentials_for is not None:
         with suppress(OrchError, TimeoutError):
             async with asyncio.timeout(defaults.IMAGE_PLATFORMS_WAIT_MS / 1000):

@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -357,12 +358,17 @@ async def resolve_in_registry(
     raise FailedPrecondition(what, f"cannot find image {reference}: {reason}", advice)
 
 
-async def read_config_on_nodes(calls: NodeCallClient, digest: str) -> bytes | None:
-    """Returns the OCI configuration of a pinned image, as JSON, or None if no ready node has the image."""
+async def read_config_on_nodes(calls: NodeCallClient, digest: str, key: str) -> list[str] | None:
+    """Returns the entries of a `key` in a pinned image's OCI configuration, such as its "Volumes".
+
+    Returns None if no ready node has the image, or if its configuration is malformed.
+    """
     call = NodeCall(image_inspect=ImageInspectCall(reference=digest))
     async for answers in calls.call_in_waves(sources_first(calls.ready_nodes()), call):
         if found := [answer.result.image_inspect for answer in answers if answer.result.HasField("image_inspect")]:
-            return min(found, key=lambda item: item.image.unconfirmed).config_json
+            config_json = min(found, key=lambda item: item.image.unconfirmed).config_json
+            with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+                return [str(entry) for entry in json.loads(config_json)["config"].get(key) or ()]
     return None
 
 

@@ -5,9 +5,7 @@ It is the service's only published port, or else the only port that the image ex
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -51,23 +49,13 @@ async def read_exposed_ports(
         digest = pin.digest
         if "sha256:" not in digest:
             continue  # This is a placeholder that a plan uses for an unresolved image.
-        config_json = await read_config_on_nodes(calls, digest)
-        if config_json is not None:
-            exposed = _exposed(config_json)
-        elif "@" not in digest:
-            exposed = []
-        elif credentials_for is not None:
+        exposed = await read_config_on_nodes(calls, digest, "ExposedPorts")
+        if exposed is None and "@" in digest:
+            if credentials_for is None:
+                continue
             login = credentials_for(image)
             exposed = [*(await resolve_in_registry(calls, digest, what, login, with_config=True)).exposed_ports]
-        else:
-            continue
-        facts.pins[image] = replace(pin, ports=frozenset(tcp_ports(exposed)))
-
-
-def _exposed(config_json: bytes) -> list[str]:
-    with suppress(ValueError, LookupError, TypeError, RecursionError):
-        return [str(entry) for entry in json.loads(config_json)["config"]["ExposedPorts"]]
-    return []
+        facts.pins[image] = replace(pin, ports=frozenset(tcp_ports(exposed or [])))
 
 
 def set_route_ports(spec: ServiceSpec, current: Service | None, pins: Mapping[str, Pin], what: str) -> None:

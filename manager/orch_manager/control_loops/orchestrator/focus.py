@@ -82,12 +82,8 @@ class _Group(enum.Enum):
 
 def can_focus(service: Service) -> bool:
     """Returns whether a service can be reconciled from a sample of its slots, because its slots are independent."""
-    if (
-        is_waiting(service)
-        or service.rollout.is_skipped
-        or is_stopped(service)
-        or stable_revision.changes_nodes(service)
-    ):
+    is_inactive = is_waiting(service) or service.rollout.is_skipped or is_stopped(service)
+    if is_inactive or stable_revision.changes_nodes(service):
         return False
     if is_pod_release(service) and has_running_update(service):
         return False  # A sidecar can fail a slot even while the main service's task in that slot is at rest.
@@ -231,9 +227,8 @@ class Focus:
             # reconcile the two revisions separately.
             return is_paused_or_at_canaries(service) and len(self._queued) > max(1, service.spec.canary.replicas)
         if has_unfinished_update(service):
-            return bool(self._queued) or has_paused_update(
-                service
-            )  # With no queued slot left, a running update may be complete.
+            # With no queued slot left, a running update may be complete.
+            return bool(self._queued) or has_paused_update(service)
         return self._is_enough_outside_update(service, live)
 
     def _is_enough_outside_update(self, service: Service, live: Sequence[Task]) -> bool:
