@@ -12,8 +12,7 @@ from orch_cli.output.units import format_ago
 from orch_docker.container_state import container_state
 from orch_docker.filters import FilterKeys, Filters
 from orch_docker.list_filters import TASK_FILTERS, task_matches
-from orch_model.enums import enum_word
-from orch_model.network.published_ports import protocol_name
+from orch_model.enums import enum_word, protocol_name
 from orch_model.services.canary import is_canary
 from orch_model.services.modes import Slot, is_standalone, slot_of
 from orch_model.services.standalone_runs import created_at_ms, last_run

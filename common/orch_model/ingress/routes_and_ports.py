@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from orch_model.enums import protocol_name
 from orch_model.ingress.syntax import route_name
-from orch_model.network.published_ports import host_port_of, protocol_name
+from orch_model.network.published_ports import host_port_of
 from orch_proto.objects_pb2 import RouteOrPort, Service
 from orch_proto.types_pb2 import PortConfig, Route
 

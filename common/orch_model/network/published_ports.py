@@ -6,8 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from orch_model.enums import enum_word
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig, PortProtocol
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
 
 #: Address, protocol and port. An empty address means all addresses; an interface name means that interface's addresses.
 HostPort = tuple[str, int, int]
@@ -18,11 +17,6 @@ _INTERFACE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,14}")
 def host_port_of(port: PortConfig) -> HostPort:
     """Returns the address, protocol and port that a published port occupies on a node."""
     return port.host_ip, port.protocol or PORT_PROTOCOL_TCP, port.published_port
-
-
-def protocol_name(protocol: PortProtocol.ValueType) -> str:
-    """Returns the display name of a protocol, such as "tcp"."""
-    return enum_word(PortProtocol, protocol or PORT_PROTOCOL_TCP)
 
 
 def is_interface_name(host_ip: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from orch_model.network.published_ports import protocol_name
+from orch_model.enums import protocol_name
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, Mount
 

@@ -15,7 +15,7 @@ from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import fit_restored_routes, note_last_route
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.network.published_ports import protocol_name
+from orch_model.enums import protocol_name
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled
 from orch_model.services.pods import sidecar_target

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 
+from orch_model.enums import protocol_name
 from orch_model.ingress.routes_and_ports import port_kind
-from orch_model.network.published_ports import ClusterPorts, host_port_of, protocol_name
+from orch_model.network.published_ports import ClusterPorts, host_port_of
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
 
