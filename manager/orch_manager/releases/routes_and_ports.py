@@ -20,6 +20,7 @@ from copy import deepcopy
 from functools import cached_property
 
 from orch_manager.releases.error_rate_analysis import baseline_due_ms
+from orch_manager.releases.stack_phases import was_scaled_away
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import attempt, replay
 from orch_manager.state.routes import note_last_route
@@ -41,6 +42,7 @@ from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_SUCCEEDED,
     RouteOrPort,
     Service,
+    Stack,
     Task,
 )
 from orch_proto.specs_pb2 import ServiceSpec
@@ -179,6 +181,8 @@ class _Claimant:
         self.old_service_id = service.rollout.evaluation.old_service_id
         #: How long a new leader must still count the old service's requests, to have figures to compare with.
         self.wait_ms = max(0, baseline_due_ms(service, leader_since_ms) - now_ms)
+        self._was_scaled_away = was_scaled_away(reader, service)
+        self.has_succeeded = service.rollout.phase == ROLLOUT_PHASE_SUCCEEDED and not self._was_scaled_away
 
     @cached_property
     def _tasks(self) -> list[Task]:
@@ -192,7 +196,9 @@ class _Claimant:
     def is_ready(self, key: _Key) -> bool:
         """Returns whether the service can take all requests to a route or port that it declares."""
         service = self.service
-        if service.rollout.phase == ROLLOUT_PHASE_SUCCEEDED:
+        if self._was_scaled_away:
+            return False
+        if self.has_succeeded:
             return True
         if key in self.stable:  # the outcome of its new revision does not matter then
             return self.can_answer
@@ -249,7 +255,7 @@ def _assign(key: _Key, claimants: Sequence[_Claimant]) -> None:
             new.entry(key).is_pending = True
     for other in others:
         # A service that is pending removal still declares the route or port, so it needs its record until it is gone.
-        if new is not None and new.service.rollout.phase == ROLLOUT_PHASE_SUCCEEDED and key not in other.declared:
+        if new is not None and new.has_succeeded and key not in other.declared:
             del other.listed[key]
         elif len(claimants) > 1 or key in other.listed:
             other.entry(key).is_pending = other is not server
@@ -360,10 +366,12 @@ class RouteAndPortMover:
         replay(self.observe, reader.all(Service))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Queues a watched group when one of its services changes, or a task starts or stops serving."""
+        """Queues a watched group when its stack or one of its services changes, or a task starts or stops serving."""
         item = new or old
         if isinstance(item, Task) and item.stack_id in self._watched and _serves(old) != _serves(new):
             self._dirty.add(item.stack_id)
+        elif kind is Stack and object_id in self._watched:
+            self._dirty.add(object_id)
         elif kind is Service and isinstance(item, Service):
             group_id = item.stack_id or object_id
             if item.routes_and_ports or item.is_pending_removal or group_id in self._watched:

@@ -73,7 +73,7 @@ class StackPhaseRecorder:
         found = {release_phase(service) for service in services if is_in_release(service)}
         if any(map(is_finishing_migration, services)):  # A pruned migration may need other pruned services.
             found.add(objects.ROLLOUT_PHASE_IN_PROGRESS)
-        if any(_was_scaled_away(service, stack) for service in services):
+        if any(was_scaled_away(transaction, service) for service in services):
             # Otherwise the release would remove the pruned services and become a target for rollbacks, without a test.
             has_failed = stack.current.phase == objects.ROLLOUT_PHASE_FAILED
             found.add(objects.ROLLOUT_PHASE_FAILED if has_failed else objects.ROLLOUT_PHASE_IN_PROGRESS)
@@ -102,12 +102,15 @@ def is_being_evaluated(reader: StoreReader, stack_id: str) -> bool:
     return stack is not None and stack.current.phase not in (*_FINAL, objects.ROLLOUT_PHASE_CANARY)
 
 
-def _was_scaled_away(service: Service, stack: Stack) -> bool:
-    """Returns whether the release asks for tasks of a service, which was scaled to zero before any had worked."""
+def was_scaled_away(reader: StoreReader, service: Service) -> bool:
+    """Returns whether a service was scaled to zero before it had worked, although its stack's release asks for tasks.
+
+    Its rollout succeeds, because it has nothing left to do, but that proves nothing.
+    """
     if desired_tasks(service) != 0 or is_stable(service) or not is_in_release(service):
         return False
-    declared = (spec for spec in stack.current.spec.services if spec.annotations.name == name_of(service))
-    return any(spec.mode != service.spec.mode for spec in declared)
+    declared = (reader.get(Stack, service.stack_id) or Stack()).current.spec.services
+    return any(spec.annotations.name == name_of(service) and spec.mode != service.spec.mode for spec in declared)
 
 
 def _set_phase(transaction: Transaction, stack: Stack, phase: RolloutPhase.ValueType) -> None:

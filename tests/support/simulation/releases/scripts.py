@@ -439,6 +439,12 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="crashes late"),
         Maintain(),
     ),
+    "untried-service-takes-no-port-at-zero-replicas": (
+        Shape(route=True, port=True),
+        Deploy(),
+        Deploy(hurry=True, program="crashes", rename=True),
+        Scale(0),
+    ),
     "new-leader-notices-a-lost-node": (Shape(replicas=1), Deploy(), LoseNode(0, hurry=True), ChangeLeader()),
     "predecessor-outlasts-a-manual-rollback": (
         Shape(health_check=False, long_monitor=False, migration="one-shot", waits=False),
