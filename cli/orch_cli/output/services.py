@@ -54,7 +54,7 @@ def replicas_text(service: Service, counted: TaskCounts) -> str:
     if is_stopped(service) and not service.reconcile_error:
         return f"{running}/0 (stopped)"
     if service.rollout.is_skipped and not service.reconcile_error:
-        return f"{running}/0 (completed earlier)"
+        return f"{running}/0 ({service.rollout.wait.message or 'completed earlier'})"
     suffix = "".join(f" ({remark})" for remark in _remarks(service, counted))
     if is_between_runs(service):
         return f"{running}/0 ({describe_schedule(service)}){suffix}"

@@ -44,10 +44,10 @@ from orch_model.services.slot_health import (
     SlotCriteria,
     SlotHealth,
     classify_slot,
-    is_live,
     last_exit,
     tasks_by_slot,
 )
+from orch_model.services.task_counts import should_run
 from orch_model.services.vacancies import is_current, is_unplaced
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -306,9 +306,9 @@ def _service_slots(inputs: RolloutInputs) -> tuple[int, list[_Unproven]]:
     unproven = []
     for tasks in tasks_by_slot(kept).values():
         slot = classify_slot(tasks, service, criteria)
-        is_reached = slot is not None and is_live(slot.task)
+        is_reached = slot is not None and should_run(slot.task)
         if not is_reached and not is_current(max(tasks, key=lambda task: task.meta.created_at_unix_ms), service):
-            if any(map(is_live, tasks)) and is_global(service) and not has_running_update(service):
+            if any(map(should_run, tasks)) and is_global(service) and not has_running_update(service):
                 proven += 1  # the update has skipped a node that accepts no new tasks
         elif slot is not None and slot.kind in WORKING_CLASSES:
             proven += 1

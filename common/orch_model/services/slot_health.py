@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from orch_model.services.modes import Slot, slot_of
 from orch_model.services.restart import EXIT_STATES, is_clean_exit, is_restart, was_lost
+from orch_model.services.task_counts import should_run
 from orch_model.services.vacancies import has_finished_its_work, not_restarted
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
@@ -88,7 +89,7 @@ def classify_slot(tasks: Sequence[Task], service: Service, criteria: SlotCriteri
     Returns:
         The slot's class, or None if the slot has no relevant task and may yet get one.
     """
-    live = [task for task in tasks if is_live(task) and criteria.is_relevant(task)]
+    live = [task for task in tasks if should_run(task) and criteria.is_relevant(task)]
     if live:
         found = [classify_task(task, tasks, criteria) for task in live]
         return next((each for each in found if each.kind in WORKING_CLASSES), found[0])
@@ -128,11 +129,6 @@ def tasks_by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
     for task in tasks:
         by_slot.setdefault(slot_of(task), []).append(task)
     return by_slot
-
-
-def is_live(task: Task) -> bool:
-    """Returns whether a task has not been told to stop. It may have yet to start, or may just have exited."""
-    return task.desired_state <= TASK_STATE_RUNNING
 
 
 def has_crashed(task: Task) -> bool:

@@ -53,7 +53,7 @@ def awaits_start(task: Task) -> bool:
     return is_standalone(task) and task.desired_state < TASK_STATE_RUNNING and not task.runs.restarts
 
 
-def should_run(tasks: Iterable[Task]) -> bool:
+def is_started(tasks: Iterable[Task]) -> bool:
     """Returns whether the standalone container with these tasks should be running, not stopped or only created."""
     # A container that was created but not started waits in READY. So does a container that is about to be restarted.
     return any(

@@ -18,6 +18,11 @@ def down_nodes(nodes: Iterable[Node]) -> dict[str, Node]:
     return {node.id: node for node in nodes if node.status.state == NODE_STATE_DOWN}
 
 
+def should_run(task: Task) -> bool:
+    """Returns whether a task is *live*: it has not been told to stop. It may have yet to start, or have just exited."""
+    return task.desired_state <= TASK_STATE_RUNNING
+
+
 def is_on_node(task: Task) -> bool:
     """Returns whether a task has been assigned to a node, and the node has not yet reported that it ended."""
     return TASK_STATE_ASSIGNED <= task.status.state <= TASK_STATE_RUNNING
@@ -36,18 +41,18 @@ def count_tasks(service: Service, tasks: Collection[Task], down: Container[str])
     """
     running = up_to_date = stopping = unreachable = 0
     for task in filter(is_on_node, tasks):
-        should_run = task.desired_state <= TASK_STATE_RUNNING
+        is_live = should_run(task)
         if task.node_id in down:
-            unreachable += should_run
+            unreachable += is_live
         elif task.status.state == TASK_STATE_RUNNING:
             running += 1
-            stopping += not should_run
-            up_to_date += should_run and belongs_to(task, service)
+            stopping += not is_live
+            up_to_date += is_live and belongs_to(task, service)
     counts = TaskCounts(running=running, up_to_date=up_to_date, stopping=stopping, unreachable=unreachable)
     if is_job(service) and not service.reconcile_error:
         counts.job_slots.update({state.value: count for state, count in count_slots(service, tasks).items()})
     elif not is_job(service) and not is_standalone(service):
-        live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
+        live = list(filter(should_run, tasks))
         ended = [task for task in tasks if task.desired_state == TASK_STATE_SHUTDOWN]
         completed, _ = not_restarted(service, live, ended)
         counts.completed = len(completed)

@@ -14,7 +14,8 @@ from typing import Final, get_args
 from orch_model.compatibility import stopped_managers
 from orch_model.nodes import node_problems
 from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
-from orch_model.services.releases import is_paused_by_failure, is_rollback, is_successful
+from orch_model.rollback_targets import offered_rollback
+from orch_model.services.releases import is_paused_by_failure, is_successful
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.blocked_traffic import traffic_problems
@@ -324,10 +325,8 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
         is_stuck = release.phase == ROLLOUT_PHASE_PAUSED and _has_service_without_rollback(snapshot, name)
         if release.phase != ROLLOUT_PHASE_FAILED and not is_stuck:
             continue
-        if is_rollback(release):  # undoing a rollback would bring back what the user has just given up
-            continue
         cause = causes.get(name)
-        earlier = next((each for each in stack.history if is_successful(each) and not each.is_undone), None)
+        earlier = offered_rollback(stack)
         if cause and earlier:
             yield ClusterProblem(
                 f"stack/{name}/deploy",
@@ -336,7 +335,7 @@ def _deploys(snapshot: Snapshot, services: list[ClusterProblem]) -> Iterator[Clu
                 name,
                 f"failed to deploy release {release.number}",
                 f"{release.author or 'somebody'} deployed it, and {cause.name} does not work",
-                f"Correct the stack file and deploy it again, or return to release {earlier.number}.",
+                f"Correct the stack file and deploy it again, or return to release {earlier}.",
                 f"orch stack rollback {quote(name)}",
                 repair=Repair(RepairKind.ROLL_BACK_STACK, name),
                 since_unix_ms=release.deployed_at_unix_ms,

@@ -42,11 +42,11 @@ from orch_model.services.slot_health import (
     SlotHealth,
     classify_task,
     has_crashed,
-    is_live,
     last_exit,
     tasks_by_slot,
 )
-from orch_model.services.standalone_runs import should_run
+from orch_model.services.standalone_runs import is_started
+from orch_model.services.task_counts import should_run
 from orch_model.services.vacancies import is_unplaced, not_restarted
 from orch_model.status import service_wording
 from orch_model.status.job_problems import run_finding
@@ -74,7 +74,7 @@ def service_problems(
     """
     unsettled = (each for key, each in snapshot.services.items() if key not in settled and not is_standalone(each))
     services = [(each, snapshot.tasks_by_service[each.id]) for each in unsettled]
-    containers = ((service, tasks) for service, tasks in snapshot.containers if should_run(tasks))
+    containers = ((service, tasks) for service, tasks in snapshot.containers if is_started(tasks))
     checks = [_Check(snapshot, node_problems, service, tasks) for service, tasks in (*services, *containers)]
     found = {check.name: check.problems() for check in checks}
     settled.update(check.service.id for check in checks if not found[check.name] and check.is_steady())
@@ -167,7 +167,7 @@ class _Check:
         self._now_ms = snapshot.now_unix_ms
         self._desired = desired_tasks(service) or 0
         #: The tasks that should run.
-        self._live = list(filter(is_live, tasks))
+        self._live = list(filter(should_run, tasks))
         criteria = SlotCriteria(is_down=snapshot.down.__contains__, is_steady=self._has_recovered)
         # Each live task is classified by itself, because an old task that serves must not hide a new one that crashes.
         self._health = [classify_task(task, self._history(task), criteria) for task in self._live]

@@ -19,6 +19,7 @@ from orch_model.ingress.listing import service_routes
 from orch_model.job_runs import describe_cron, describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_availability, node_problems, node_role, node_status
+from orch_model.rollback_targets import offered_rollback
 from orch_model.services.canary import awaits_promotion, promotion_refusal
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import (
@@ -31,10 +32,10 @@ from orch_model.services.modes import (
     start_command,
 )
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import fails_requests, is_rollback, is_successful
+from orch_model.services.releases import fails_requests
 from orch_model.services.revisions import belongs_to, can_roll_back
 from orch_model.services.rollouts import update_state
-from orch_model.services.standalone_runs import awaits_start, should_run
+from orch_model.services.standalone_runs import awaits_start, is_started
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
 from orch_model.status.problems import ClusterProblem, Settled, find_problems
@@ -246,8 +247,6 @@ def _stack_row(stack: Stack) -> Json:
             "restored": release.restored_release,
             **images[release.number],
             "status": enum_word(RolloutPhase, release.phase).replace("_", " "),
-            "isSuccessful": is_successful(release),
-            "isUndone": release.is_undone,
         }
         for release in (stack.current, *stack.history)
     ]
@@ -255,7 +254,7 @@ def _stack_row(stack: Stack) -> Json:
         "name": stack.annotations.name,
         "team": stack.team,
         "releases": releases,
-        "isRolledBack": is_rollback(stack.current),
+        "rollbackTarget": offered_rollback(stack),
         "removing": stack.pending_delete,
     }
 
@@ -267,7 +266,7 @@ def _service_row(service: Service, tasks: Sequence[Task], down: Container[str]) 
     bounds = spec.autoscale
     state = enum_word(types.UpdateState, update_state(service)).replace("_", " ") if update.kind else ""
     counts = count_tasks(service, tasks, down)
-    is_stopped_container = is_standalone(service) and not should_run(tasks)
+    is_stopped_container = is_standalone(service) and not is_started(tasks)
     ports: Sequence[types.PortConfig | types.PortStatus]
     if is_standalone(service):
         mode = "container"

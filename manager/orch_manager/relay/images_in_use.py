@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager.releases.stack_releases import last_successful, rollback_target
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.access.image_scope import tagged_name
 from orch_model.images.image_mounts import all_images
+from orch_model.rollback_targets import last_successful, rollback_target
 from orch_model.services.releases import is_successful
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 from orch_proto.objects_pb2 import Service, Stack, Task

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager.releases.stack_releases import UNSUCCESSFUL
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
+from orch_model.rollback_targets import UNSUCCESSFUL
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import is_in_release, is_successful, request_failure
 from orch_model.services.revisions import is_waiting

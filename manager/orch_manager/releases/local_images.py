@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from orch_manager.releases.stack_releases import last_successful, rollback_target
 from orch_manager.state import queries
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
+from orch_model.rollback_targets import last_successful, rollback_target
 from orch_model.services.modes import is_standalone
 from orch_model.services.revisions import can_roll_back
 from orch_proto.objects_pb2 import Service, Stack

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import filterfalse
 
 from orch_manager.state.objects import copy_spec, used_ids
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.enums import enum_word
-from orch_model.ingress.route_secrets import route_secrets
+from orch_model.rollback_targets import (
+    proven_releases,
+    rollback_target,
+    without_renewals,
+)
 from orch_model.services import effects
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import has_same_services, is_successful
-from orch_proto import objects_pb2 as objects
 from orch_proto.control_pb2 import StackRollback
 from orch_proto.objects_pb2 import Network, RolloutPhase, Service, Stack, StackRelease
 from orch_proto.specs_pb2 import ServiceSpec
@@ -22,66 +24,6 @@ from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: Returns a release as a rollback would restore it, with the current secrets and certificates that the rollback keeps.
 Restore = Callable[[StackRelease], StackRelease]
-UNSUCCESSFUL = (objects.ROLLOUT_PHASE_FAILED, objects.ROLLOUT_PHASE_PAUSED, objects.ROLLOUT_PHASE_ROLLED_BACK)
-
-
-def rollback_target(current: StackRelease, earlier: Sequence[StackRelease]) -> StackRelease | None:
-    """Returns the last successful release before `current`, or None. `earlier` has the newest first.
-
-    Unless `current` has failed, releases that differ from it only in scaling, labels or renewed certificates are
-    skipped, because the user wants to undo the last real change. The result may be a release that was undone before,
-    which the caller must not restore.
-    """
-    successful = _proven(earlier, current)
-    if current.phase not in UNSUCCESSFUL:
-        present = _without_renewals(current)
-        for release in successful:
-            if not has_same_services(_without_renewals(release), present):
-                return release
-    return min(successful, key=lambda release: release.is_undone, default=None)
-
-
-def _without_renewals(release: StackRelease) -> StackRelease:
-    """Returns a copy of a release with placeholders for its routes' certificates and passwords, for comparisons."""
-    plain = StackRelease(spec=release.spec)
-    for spec in plain.spec.services:
-        for use in route_secrets(spec.endpoint.routes):
-            use.refer_to("own", "own")
-    return plain
-
-
-def last_successful(stack: Stack, new: StackRelease | None = None) -> StackRelease | None:
-    """Returns the newest successful release that no rollback has undone, which may be the current one.
-
-    `new` is the release that is about to become current, if there is one.
-    """
-    successful = _proven((stack.current, *stack.history), new or stack.current)
-    return next((release for release in successful if not release.is_undone), None)
-
-
-def _proven(releases: Sequence[StackRelease], latest: StackRelease) -> list[StackRelease]:
-    """Returns the successful releases, except those with a task spec that has never run because it had 0 replicas.
-
-    A release is excluded only if that service has replicas in `latest`, because a rollback may keep the replica count.
-    """
-    successful = list(filter(is_successful, releases))
-    wanted = {spec.annotations.name for spec in latest.spec.services if not _is_stopped(spec)}
-    tried: dict[str, list[ServiceSpec]] = {}
-    for release in filter(is_successful, (latest, *successful)):
-        for spec in filterfalse(_is_stopped, release.spec.services):
-            tried.setdefault(spec.annotations.name, []).append(spec)
-
-    def is_untried(spec: ServiceSpec) -> bool:
-        name = spec.annotations.name
-        if not _is_stopped(spec) or name not in wanted:
-            return False
-        return not any(effects.is_same_task_spec(spec, other) for other in tried.get(name, ()))
-
-    return [release for release in successful if not any(map(is_untried, release.spec.services))]
-
-
-def _is_stopped(spec: ServiceSpec) -> bool:
-    return spec.mode.HasField("replicated") and not spec.mode.replicated.replicas
 
 
 def needed_ids(release: StackRelease) -> set[str]:
@@ -117,9 +59,9 @@ def choose_release(
 def _choice_advice(stack: Stack, restore: Restore) -> str:
     """Returns the advice to name a release. It suggests the newest that worked, was not undone, and differs."""
     history = f"orch stack history {stack.annotations.name}"
-    present = _without_renewals(stack.current)
-    for release in _proven(stack.history, stack.current):
-        if not release.is_undone and not has_same_services(_without_renewals(restore(release)), present):
+    present = without_renewals(stack.current)
+    for release in proven_releases(stack.history, stack.current):
+        if not release.is_undone and not has_same_services(without_renewals(restore(release)), present):
             return f"to go further back, add `--to {release.number}`, or choose another release from `{history}`"
     return f"choose a release from `{history}`, and name it with --to"
 

@@ -34,10 +34,9 @@ from orch_model.services.slot_health import (
     SlotCriteria,
     SlotHealth,
     classify_slot,
-    is_live,
     tasks_by_slot,
 )
-from orch_model.services.task_counts import count_tasks, is_on_node
+from orch_model.services.task_counts import count_tasks, is_on_node, should_run
 from orch_model.services.vacancies import is_unplaced
 from orch_proto import defaults
 from orch_proto.control_pb2 import ServiceStatus
@@ -109,7 +108,7 @@ class DrainGoal(Goal):
         counts = count_tasks(
             service, list(filter(self.concerns, tasks)) if is_global(service) else tasks, observed.down
         )
-        desired = 0 if is_global(service) else len({task.slot for task in tasks if is_live(task)})
+        desired = 0 if is_global(service) else len({task.slot for task in tasks if should_run(task)})
         status = ServiceStatus(name=name_of(service), desired=desired, running=counts.running, stopping=counts.stopping)
         if service.reconcile_error:
             set_state(status, FAILED, service.reconcile_error)
@@ -127,7 +126,7 @@ class DrainGoal(Goal):
                 status.state = WORKING
             else:
                 set_state(status, WORKING, waiting_to_stop(stopping))
-        elif away := list(filter(is_live, left)):
+        elif away := list(filter(should_run, left)):
             set_state(status, UNREACHABLE, unreachable_reason(away, observed.down))
         elif status.state == CONVERGED and not desired:
             status.reason = "stopped"
@@ -188,7 +187,7 @@ class DrainGoal(Goal):
             later = [task for task in elsewhere.get(old.slot, ()) if _created(task) >= _created(old)]
             # A canary may share the slot, so prefer the tasks of the old task's revision.
             same = [task for task in later if task.spec_version == old.spec_version]
-            slot = classify_slot(same if any(map(is_live, same)) else later, service, criteria)
+            slot = classify_slot(same if any(map(should_run, same)) else later, service, criteria)
             if slot is None:
                 has_empty_slot = True
             else:
@@ -204,7 +203,7 @@ def _refills(service: Service, slots: Mapping[Slot, list[Task]], criteria: SlotC
     A task that is never restarted leaves its slot empty, and the orchestrator then fills the lowest empty slot.
     """
     found = list(filter(None, (classify_slot(tasks, service, criteria) for tasks in slots.values())))
-    new: list[SlotHealth | None] = [slot for slot in found if is_live(slot.task) and not slot.task.restart_count]
+    new: list[SlotHealth | None] = [slot for slot in found if should_run(slot.task) and not slot.task.restart_count]
     return new if len(found) >= (desired_tasks(service) or 0) else [*new, None]
 
 

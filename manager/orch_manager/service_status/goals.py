@@ -29,7 +29,7 @@ from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, 
 from orch_model.services.rollout_status import monitor_period_ms
 from orch_model.services.rollout_warnings import rollout_warnings
 from orch_model.services.rollouts import forget_update, update_state, was_rolled_back
-from orch_model.services.slot_health import is_live
+from orch_model.services.task_counts import should_run
 from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_MONITORING, ROLLOUT_PHASE_SUCCEEDED, Node, RolloutUpdate, Service, Task
 from orch_proto.types_pb2 import (
@@ -140,9 +140,9 @@ class ScaleGoal(Goal):
             if are_additional:
                 tasks = [task for task in tasks if not belongs_to(task, stored)]
         # Ignore a task of the new revision if an older task is still live in its slot.
-        kept = {slot_of(task) for task in tasks if is_live(task) and not belongs_to(task, stored)}
+        kept = {slot_of(task) for task in tasks if should_run(task) and not belongs_to(task, stored)}
         tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]
-        return service, [_as_current(task, service) if is_live(task) else task for task in tasks]
+        return service, [_as_current(task, service) if should_run(task) else task for task in tasks]
 
 
 class RebalanceGoal(Goal):
@@ -163,7 +163,7 @@ class RebalanceGoal(Goal):
                 continue
             status = found[name_of(service)]
             tasks = sorted(observed.tasks[service.id], key=lambda task: task.meta.created_at_unix_ms)
-            planned = [task for task in tasks if task.id in self._task_ids and is_live(task)]
+            planned = [task for task in tasks if task.id in self._task_ids and should_run(task)]
             if left := sorted(filter(is_moving, planned), key=lambda task: (task.move.state == QUEUED, task.slot)):
                 set_state(
                     status, WORKING, f"moving {short_name(left[0])} to {left[0].move.node_name} ({len(left)} left)"

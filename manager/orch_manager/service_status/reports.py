@@ -22,8 +22,7 @@ from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
-from orch_model.services.slot_health import is_live
-from orch_model.services.task_counts import down_nodes, is_stopping
+from orch_model.services.task_counts import down_nodes, is_stopping, should_run
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ServiceStatus, ServiceStatusReport, ServiceStatusRequest
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -206,7 +205,7 @@ def _add_details(status: ServiceStatus, service: Service, tasks: Sequence[Task])
             status.failing_task_name = short_name(failed)
     elif status.state == WORKING:
         preparing = {
-            task.node_id: task for task in tasks if task.status.state == TASK_STATE_PREPARING and is_live(task)
+            task.node_id: task for task in tasks if task.status.state == TASK_STATE_PREPARING and should_run(task)
         }
         status.preparing_node_ids.extend(sorted(preparing)[:_PREPARING_NODES])
         images = (image for key in status.preparing_node_ids for image in all_images(preparing[key].spec.container))

@@ -49,9 +49,9 @@ from orch_model.services.readiness import is_overdue
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollout_status import MAY_COMPLETE
 from orch_model.services.rollouts import has_paused_update, is_rolling_forward, update_state
-from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task, exit_advice, has_crashed, is_live
+from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task, exit_advice, has_crashed
 from orch_model.services.stop_delay import fixed_stop_delay_ms
-from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
+from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping, should_run
 from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ServiceStatus
@@ -113,7 +113,7 @@ def evaluate_service(
         set_state(status, FAILED, service.reconcile_error)
         return status
     unfinished = [task for task in tasks if is_on_node(task)]
-    away = [task for task in unfinished if task.node_id in down and is_live(task)]
+    away = [task for task in unfinished if task.node_id in down and should_run(task)]
     if away and status.state == WORKING and _awaits_only(away, status, service, tasks):
         set_state(status, UNREACHABLE, unreachable_reason(away, down))
     # A job that has converged should have no tasks left on nodes, so wait for any that remain, even if the orchestrator
@@ -129,7 +129,7 @@ def evaluate_service(
 def _evaluate_stop(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> ServiceStatus:
     running = count_tasks(service, tasks, down).running
     status = ServiceStatus(name=name_of(service), running=running, stopping=running, is_stopped=True)
-    if left := [task for task in tasks if is_live(task) or (is_on_node(task) and task.node_id not in down)]:
+    if left := [task for task in tasks if should_run(task) or (is_on_node(task) and task.node_id not in down)]:
         set_state(status, WORKING, waiting_to_stop(left))
     else:
         set_state(status, CONVERGED, "stopped")
@@ -168,7 +168,7 @@ def _awaits_only(away: Sequence[Task], status: ServiceStatus, service: Service, 
     """
     # An update replaces an outdated task even if its node is down, except in a global service, whose slot is the node.
     stay = {task.id for task in away if is_global(service) or is_current(task, service)}
-    others = [task for task in tasks if is_live(task) and task.id not in stay]
+    others = [task for task in tasks if should_run(task) and task.id not in stay]
     settled = 0 if is_job(service) else up_to_date(status)  # A running task of a job has yet to complete.
     return len(others) <= settled
 

@@ -8,13 +8,13 @@ from typing import Final
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
 from orch_manager.releases.atomic import failure_of, is_open, is_overdue, removes_service
-from orch_manager.releases.stack_releases import UNSUCCESSFUL
 from orch_manager.stacks.service import StackApi
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.rollback_targets import UNSUCCESSFUL
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import AtomicRelease, Service, Stack

@@ -28,7 +28,6 @@ from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_manager.releases.service_phases import retry_if_unwell
-from orch_manager.releases.stack_releases import last_successful
 from orch_manager.stacks import pruning
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
@@ -49,6 +48,7 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
+from orch_model.rollback_targets import last_successful
 from orch_model.services import effects
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import sidecar_target

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from orch_manager.releases.completed_work import runs_once
-from orch_manager.releases.stack_releases import last_successful, note_rollback, rollback_target
+from orch_manager.releases.stack_releases import note_rollback
 from orch_manager.state.queries import name_of
 from orch_manager.store.tables import StoreReader
+from orch_model.rollback_targets import last_successful, rollback_target
 from orch_proto import defaults
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_CANARY,

@@ -10,7 +10,7 @@ from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_model.services.modes import is_standalone
 from orch_model.services.slot_health import SlotCriteria, count_slot_classes
-from orch_model.services.standalone_runs import should_run
+from orch_model.services.standalone_runs import is_started
 from orch_model.services.task_counts import count_tasks, down_nodes
 from orch_proto.control_pb2 import TaskCounts
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -86,6 +86,6 @@ def _count(service: Service, tasks: Sequence[Task], down: Container[str]) -> Ser
         Counter(task_states.state_name(task.status.state) for task in tasks),
         count_slot_classes(tasks, service, SlotCriteria(is_down=down.__contains__)),
         min((task.meta.created_at_unix_ms for task in pending), default=None),
-        int(not should_run(tasks)) if is_standalone(service) else counts.completed,
+        int(not is_started(tasks)) if is_standalone(service) else counts.completed,
         frozenset(task.node_id for task in running if task.node_id not in down),
     )

@@ -8,6 +8,7 @@ from typing import Final
 from orch_model.services.modes import Slot, is_job, is_scheduled
 from orch_model.services.readiness import has_own_ports, port_wait
 from orch_model.services.standalone_runs import node_pin
+from orch_model.services.task_counts import should_run as should_run  # noqa: PLC0414 - the control loops use it with the others
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     NODE_STATE_READY,
@@ -45,11 +46,6 @@ _NAMES: Final = {value: name.removeprefix("TASK_STATE_").lower() for name, value
 def state_name(state: State.ValueType) -> str:
     """Returns a task state's name as it is used in messages, labels and filters, such as "running"."""
     return _NAMES.get(state, str(state))
-
-
-def should_run(task: Task) -> bool:
-    """Returns whether the task's desired state is RUNNING or an earlier one."""
-    return task.desired_state <= RUNNING
 
 
 def is_serving(task: Task) -> bool:

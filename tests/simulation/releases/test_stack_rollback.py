@@ -308,7 +308,7 @@ def test_a_release_that_a_service_rollback_has_undone_returns_only_by_number(wor
             with pytest.raises(FailedPrecondition, match="release 2 has been rolled back before"):
                 await roll_back(cluster)
             assert not diff(cluster.store, DiffStackRequest(name="shop")).changes
-            assert _stack_row(cluster.store.all(Stack)[0])["isRolledBack"], "the web UI would offer release 2"
+            assert not _stack_row(cluster.store.all(Stack)[0])["rollbackTarget"], "the web UI would offer release 2"
             assert "V=2" not in environment(cluster)
             await roll_back(cluster, 2)
             assert "V=2" in environment(cluster)

@@ -13,11 +13,10 @@ function pageOf({ kind, name }) {
 
 const lastLine = (text) => plain(text).trimEnd().split("\n").at(-1);
 
-/** The button that returns a stack to the last successful release before the current one, if there is one. */
+/** The button that rolls a stack back, if there is a release to return to. */
 export function RollBackStack({ stack }) {
-  const release = stack.releases.slice(1).find((each) => each.isSuccessful && !each.isUndone)?.number;
-  // A second rollback in a row is rarely what the user wants, so offer no button.
-  if (!release || stack.isRolledBack) return null;
+  const release = stack.rollbackTarget;
+  if (!release) return null;
   const label = `Roll back to release ${release}`;
   return html`<${ActionButton} action="rollback-stack" name=${stack.name} release=${release} label=${label} />`;
 }

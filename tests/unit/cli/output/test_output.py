@@ -318,3 +318,9 @@ def test_a_brief_build_names_a_step_that_hangs(capsys: pytest.CaptureFixture[str
     with closing(BriefBuildLog(interval_s=0.05)) as log:
         log.show(BuildEvent(kind=BuildEventKind.STARTED, step=1, text="RUN make"))
         wait_for(lambda: "#1 RUN make is still running" in capsys.readouterr().err, "the step to be named")
+
+
+def test_a_list_says_why_a_rollback_waits_for_a_migration() -> None:
+    """The restored migration does not run again, but the one that it replaces is still running."""
+    service = Service(rollout={"is_skipped": True, "wait": {"message": "waits for the migration"}})
+    assert replicas_text(service, TaskCounts(running=1)) == "1/0 (waits for the migration)"
