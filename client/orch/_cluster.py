@@ -12,7 +12,7 @@ from orch._connection.notices import Notice
 from orch._connection.reconnect import resuming, retrying
 from orch._datastore import ExternalDatastore
 from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
-from orch._status import explain_reference, find_status, read_snapshot, with_autoscaling
+from orch._status import explain_reference, read_snapshot, with_autoscaling
 from orch._watched_copy import WatchedCopy
 from orch_model.status.explanation import Explanation
 from orch_model.status.problem import ClusterProblem
@@ -114,17 +114,21 @@ class ClusterHandle:
             info = await self.info()
         return await read_snapshot(self._connection.allowing_stale(), info, self._past_events)
 
-    async def status(self, stack: str = "", *, snapshot: Snapshot | None = None) -> list[ClusterProblem]:
+    async def status(self, stack: str = "") -> list[ClusterProblem]:
         """Returns the cluster's current problems, most severe first. This works even without a leader.
 
         Args:
             stack: return only the problems of this stack, their causes, and the problem of a missing leader.
-            snapshot: the state to examine, if the caller has already read it with `snapshot`.
 
         Raises:
             NotFound: there is no such stack.
         """
-        return find_status(snapshot or await self.snapshot(), stack)
+        return [ClusterProblem.from_message(each) for each in (await self.status_report(stack)).problems]
+
+    async def status_report(self, stack: str = "") -> control.ClusterStatusResponse:
+        """Returns the manager's whole answer to `status`, with its notes and the canaries that await promotion."""
+        with rpc_errors("read the status"):
+            return await self._connection.control.ClusterStatus(control.ClusterStatusRequest(stack=stack))
 
     async def explain(self, reference: str, *, kind: str = "") -> Explanation:
         """Explains how a service, task, node or stack got into its current state, and what it is waiting for.
@@ -137,7 +141,10 @@ class ClusterHandle:
             NotFound: neither an object nor an event matches.
             InvalidArgument: several objects match.
         """
-        return await explain_reference(self._connection, self._past_events, await self.snapshot(), reference, kind)
+        snapshot, problems = await self.snapshot(), await self.status()
+        return await explain_reference(
+            self._connection, self._past_events, snapshot, reference, kind, problems=problems
+        )
 
     async def with_autoscaling(self, snapshot: Snapshot, service_id: str) -> Snapshot:
         """Returns a copy of `snapshot` that includes the autoscaler's usage measurements for a service.

@@ -1,4 +1,4 @@
-"""Implements the cluster's status and explanations, by reading the state that the `orch_model.status` rules examine."""
+"""Implements explanations, by reading the state that they describe."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from orch._objects import Objects, T
 from orch_model.enums import enum_word
 from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, task_names
 from orch_model.status.explanation import Explanation, Kind, explain, related_ids
-from orch_model.status.problem import ClusterProblem, with_causes
-from orch_model.status.problems import find_problems
+from orch_model.status.problem import ClusterProblem
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
@@ -49,26 +48,8 @@ async def read_snapshot(connection: Connection, info: ClusterInfoResponse, read_
     # Read the nodes after the tasks. If a node fails in between, the snapshot must not show its failed tasks without
     # the failed node that explains them.
     nodes = await _by_id(connection, Node)
-    # Limit the events by number rather than by age: the output of a permanently failed task is needed however long ago
-    # it failed.
     events = await read_events(last=defaults.STATUS_EVENTS, min_level=EVENT_LEVEL_WARNING)
     return Snapshot(now_unix_ms(), info, nodes, stacks, services, tasks, events)
-
-
-def find_status(snapshot: Snapshot, stack: str) -> list[ClusterProblem]:
-    """Returns the problems in a snapshot, for `ClusterHandle.status`.
-
-    If `stack` is set, only that stack's problems and their causes are returned, and an unknown stack raises `NotFound`.
-    """
-    problems = find_problems(snapshot)
-    if not stack:
-        return problems
-    names = {each.annotations.name for each in snapshot.stacks.values()}
-    names.update(map(snapshot.stack_name, snapshot.services.values()))
-    # A manager without any state cannot tell whether the stack exists.
-    if stack not in names and snapshot.info.raft_index:
-        raise NotFound(f"cannot show the status of the stack {stack}", "it was not found", "see `orch stack ls`")
-    return with_causes(problems, lambda each: bool(each.affected({stack})))
 
 
 async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_id: str) -> Snapshot:
@@ -85,7 +66,13 @@ async def with_autoscaling(connection: Connection, snapshot: Snapshot, service_i
 
 
 async def explain_reference(
-    connection: Connection, read_events: _EventReader, snapshot: Snapshot, reference: str, kind: str
+    connection: Connection,
+    read_events: _EventReader,
+    snapshot: Snapshot,
+    reference: str,
+    kind: str,
+    *,
+    problems: list[ClusterProblem],
 ) -> Explanation:
     """Finds the service, task, node or stack that `reference` names, reads its events and explains its state.
 
@@ -108,7 +95,7 @@ async def explain_reference(
         queries.append({"id": related, **notable})
     events = {each.position: each for query in queries for each in await read_events(last=_EXPLAINED_EVENTS, **query)}
     events |= {each.position: each for each in snapshot.events}
-    return explain(replace(snapshot, events=[events[key] for key in sorted(events)]), found_kind, object_id)
+    return explain(replace(snapshot, events=[events[key] for key in sorted(events)]), found_kind, object_id, problems)
 
 
 def _resolve(snapshot: Snapshot, reference: str, kinds: list[Kind]) -> tuple[Kind, str, str] | None:

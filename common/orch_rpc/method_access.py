@@ -204,6 +204,15 @@ _ROWS: Final = (
         retried=True,
         without_state=True,
     ),
+    _read(
+        "Control/ClusterStatus",
+        Callers.READERS,
+        "show the status",
+        _HERE,
+        Scope.FILTERED,
+        retried=True,
+        without_state=True,
+    ),
     # Backup and GetUnlockKey change nothing, but they are listed as writes so that they are audited: both return keys.
     _write("Control/Backup", Callers.ADMINS, "back up the cluster, keys and secrets included", _HERE),
     _write("Control/GetUnlockKey", Callers.ADMINS, "show the unlock key", _HERE, retried=True),

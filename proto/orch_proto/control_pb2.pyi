@@ -2569,6 +2569,175 @@ class ServiceStatusReport(_message.Message):
 Global___ServiceStatusReport: _TypeAlias = ServiceStatusReport  # noqa: Y015
 
 @_typing.final
+class ClusterStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    """Only what affects the stack with this name, and its causes."""
+    def __init__(
+        self,
+        *,
+        stack: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterStatusRequest: _TypeAlias = ClusterStatusRequest  # noqa: Y015
+
+@_typing.final
+class ClusterStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    AWAITING_PROMOTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """Worst first."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Findings about hosts that need no action."""
+
+    @_builtins.property
+    def awaiting_promotion(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services whose canaries can be promoted, sorted."""
+
+    def __init__(
+        self,
+        *,
+        problems: _abc.Iterable[Global___Problem] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+        awaiting_promotion: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_promotion", b"awaiting_promotion", "notes", b"notes", "problems", b"problems"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterStatusResponse: _TypeAlias = ClusterStatusResponse  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """Something that needs attention. The Python client's ClusterProblem documents the fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Repair(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KIND_FIELD_NUMBER: _builtins.int
+        TARGET_FIELD_NUMBER: _builtins.int
+        kind: _builtins.str
+        target: _builtins.str
+        def __init__(
+            self,
+            *,
+            kind: _builtins.str = ...,
+            target: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "target", b"target"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Impact(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        IS_ON_ALL_STACKS_FIELD_NUMBER: _builtins.int
+        STACKS_FIELD_NUMBER: _builtins.int
+        SUMMARY_FIELD_NUMBER: _builtins.int
+        CAUSE_FIELD_NUMBER: _builtins.int
+        ADVICE_FIELD_NUMBER: _builtins.int
+        is_on_all_stacks: _builtins.bool
+        summary: _builtins.str
+        cause: _builtins.str
+        advice: _builtins.str
+        @_builtins.property
+        def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            is_on_all_stacks: _builtins.bool = ...,
+            stacks: _abc.Iterable[_builtins.str] | None = ...,
+            summary: _builtins.str = ...,
+            cause: _builtins.str = ...,
+            advice: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "is_on_all_stacks", b"is_on_all_stacks", "stacks", b"stacks", "summary", b"summary"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CAUSED_BY_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
+    IMPACT_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    severity: _builtins.int
+    kind: _builtins.str
+    name: _builtins.str
+    summary: _builtins.str
+    cause: _builtins.str
+    advice: _builtins.str
+    command: _builtins.str
+    output: _builtins.str
+    since_unix_ms: _builtins.int
+    caused_by: _builtins.str
+    stack: _builtins.str
+    task_id: _builtins.str
+    @_builtins.property
+    def repair(self) -> Global___Problem.Repair: ...
+    @_builtins.property
+    def impact(self) -> Global___Problem.Impact: ...
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        severity: _builtins.int = ...,
+        kind: _builtins.str = ...,
+        name: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        command: _builtins.str = ...,
+        output: _builtins.str = ...,
+        since_unix_ms: _builtins.int = ...,
+        caused_by: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        repair: Global___Problem.Repair | None = ...,
+        impact: Global___Problem.Impact | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["impact", b"impact", "repair", b"repair"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "caused_by", b"caused_by", "command", b"command", "impact", b"impact", "key", b"key", "kind", b"kind", "name", b"name", "output", b"output", "repair", b"repair", "severity", b"severity", "since_unix_ms", b"since_unix_ms", "stack", b"stack", "summary", b"summary", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
+
+@_typing.final
 class ReportRefusalRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

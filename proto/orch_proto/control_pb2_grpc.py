@@ -176,6 +176,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.ClusterInfoRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.ClusterInfoResponse.FromString,
                 _registered_method=True)
+        self.ClusterStatus = channel.unary_unary(
+                '/orch.v1.Control/ClusterStatus',
+                request_serializer=orch__proto_dot_control__pb2.ClusterStatusRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ClusterStatusResponse.FromString,
+                _registered_method=True)
         self.Backup = channel.unary_stream(
                 '/orch.v1.Control/Backup',
                 request_serializer=orch__proto_dot_control__pb2.BackupRequest.SerializeToString,
@@ -512,6 +517,13 @@ class ControlServicer:
 
     def ClusterInfo(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ClusterStatus(self, request, context):
+        """Returns what needs attention, as far as the caller may see it. Needs no quorum.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -859,6 +871,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ClusterInfo,
                     request_deserializer=orch__proto_dot_control__pb2.ClusterInfoRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.ClusterInfoResponse.SerializeToString,
+            ),
+            'ClusterStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClusterStatus,
+                    request_deserializer=orch__proto_dot_control__pb2.ClusterStatusRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ClusterStatusResponse.SerializeToString,
             ),
             'Backup': grpc.unary_stream_rpc_method_handler(
                     servicer.Backup,
@@ -1762,6 +1779,33 @@ class Control:
             '/orch.v1.Control/ClusterInfo',
             orch__proto_dot_control__pb2.ClusterInfoRequest.SerializeToString,
             orch__proto_dot_control__pb2.ClusterInfoResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClusterStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ClusterStatus',
+            orch__proto_dot_control__pb2.ClusterStatusRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ClusterStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -90,6 +90,8 @@ class ControlStub:
     ReportRefusal: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]
     """Records in the audit log that the client refused a node's response."""
     ClusterInfo: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]
+    ClusterStatus: _grpc.UnaryUnaryMultiCallable[_control_pb2.ClusterStatusRequest, _control_pb2.ClusterStatusResponse]
+    """Returns what needs attention, as far as the caller may see it. Needs no quorum."""
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]
@@ -210,6 +212,8 @@ class ControlAsyncStub(ControlStub):
     ReportRefusal: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]  # type: ignore[assignment]
     """Records in the audit log that the client refused a node's response."""
     ClusterInfo: _aio.UnaryUnaryMultiCallable[_control_pb2.ClusterInfoRequest, _control_pb2.ClusterInfoResponse]  # type: ignore[assignment]
+    ClusterStatus: _aio.UnaryUnaryMultiCallable[_control_pb2.ClusterStatusRequest, _control_pb2.ClusterStatusResponse]  # type: ignore[assignment]
+    """Returns what needs attention, as far as the caller may see it. Needs no quorum."""
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPart]  # type: ignore[assignment]
     """Streams a consistent snapshot of the state, including keys and secrets, in parts of at most 1 MiB."""
     GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.UnlockKeyResponse]  # type: ignore[assignment]
@@ -495,6 +499,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ClusterInfoRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ClusterInfoResponse, _abc.Awaitable[_control_pb2.ClusterInfoResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ClusterStatus(
+        self,
+        request: _control_pb2.ClusterStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ClusterStatusResponse, _abc.Awaitable[_control_pb2.ClusterStatusResponse]]:
+        """Returns what needs attention, as far as the caller may see it. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def Backup(

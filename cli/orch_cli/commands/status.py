@@ -18,9 +18,9 @@ from orch_cli.output.objects import add_json_option
 from orch_cli.output.routes import canary_table
 from orch_cli.output.units import format_time
 from orch_model.enums import enum_word
-from orch_model.services.canary import awaits_promotion, next_steps, promotion_refusal
-from orch_model.status.host_problems import host_notes
+from orch_model.services.canary import next_steps
 from orch_model.status.problem import duration
+from orch_model.status.problems import NO_LEADER
 from orch_proto.control_pb2 import EventLevel
 from orch_support.clock import now_unix_ms
 from orch_support.text import counted
@@ -40,9 +40,12 @@ def _configure_status(parser: argparse.ArgumentParser) -> None:
 async def _run_status(arguments: argparse.Namespace) -> int:
     try:
         async with connect(arguments) as cluster:
-            snapshot = await cluster.cluster.snapshot()
-            problems = await cluster.cluster.status(arguments.stack, snapshot=snapshot)
-            tables = await _canary_tables(cluster, snapshot, arguments.stack)
+            report = await cluster.cluster.status_report(arguments.stack)
+            problems = [orch.ClusterProblem.from_message(each) for each in report.problems]
+            canaries = list(report.awaiting_promotion)
+            tables = {}
+            if all(each.key != NO_LEADER for each in problems):  # only the leader knows a canary's requests
+                tables = {name: await canary_table(cluster, await cluster.services.get(name)) for name in canaries}
     except orch.OrchError as error:
         if arguments.format == "json":
             print(json.dumps({"status": _STATUSES[_UNKNOWN], "error": str(error), "problems": []}))
@@ -51,8 +54,7 @@ async def _run_status(arguments: argparse.Namespace) -> int:
             note(error.advice)
         return _UNKNOWN
     status = max((int(each.severity) for each in problems), default=0)
-    canaries = sorted(tables)
-    notes = [] if arguments.stack else host_notes(snapshot)
+    notes = list(report.notes)
     if arguments.format == "json":
         document: dict[str, object] = {"status": _STATUSES[status], "problems": [*map(_as_json, problems)]}
         if canaries:
@@ -71,26 +73,8 @@ async def _run_status(arguments: argparse.Namespace) -> int:
     for text in notes:
         print(f"\nNote: {escape_line(text)}")
     for name in canaries:
-        print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.", *tables[name], sep="\n")
+        print(f"\nThe canary of {name} awaits promotion: {next_steps(name)}.", *tables.get(name, ()), sep="\n")
     return status
-
-
-async def _canary_tables(cluster: orch.Client, snapshot: orch.Snapshot, stack: str) -> dict[str, list[str]]:
-    """Returns a table of canary statistics for each service whose canary is ready to be promoted.
-
-    The keys are service names, and the values are the lines from `canary_table`. A non-empty `stack` restricts the
-    result to that stack.
-    """
-    tables = {}
-    for service in snapshot.services.values():
-        can_promote = (
-            awaits_promotion(service) and not promotion_refusal(service) and not service.rollout.rolls_with_pod
-        )
-        if can_promote and stack in ("", snapshot.stack_name(service)):
-            # Only the leader has the canary's request statistics, so without a leader the table is empty.
-            table = [] if snapshot.info.no_leader_for_ms else await canary_table(cluster, service)
-            tables[service.spec.annotations.name] = table
-    return tables
 
 
 def _configure_explain(parser: argparse.ArgumentParser) -> None:

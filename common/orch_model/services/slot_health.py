@@ -116,11 +116,15 @@ def classify_task(task: Task, slot_tasks: Sequence[Task], criteria: SlotCriteria
     return SlotHealth(SlotClass.CRASH_LOOPING if is_loop else SlotClass.RESTARTING, task, ended)
 
 
+def classify_slots(tasks: Iterable[Task], service: Service, criteria: SlotCriteria) -> list[SlotHealth]:
+    """Classifies all slots of a service, except those that scaling has removed and those that may yet get a task."""
+    kept = (task for task in tasks if task.desired_state != TASK_STATE_REMOVE)
+    return list(filter(None, (classify_slot(each, service, criteria) for each in tasks_by_slot(kept).values())))
+
+
 def count_slot_classes(tasks: Iterable[Task], service: Service, criteria: SlotCriteria) -> Counter[str]:
     """Returns how many slots of a service are in each class, by the class's name, such as "crash-looping"."""
-    kept = (task for task in tasks if task.desired_state != TASK_STATE_REMOVE)
-    slots = (classify_slot(each, service, criteria) for each in tasks_by_slot(kept).values())
-    return Counter(slot.kind.value for slot in slots if slot is not None)
+    return Counter(slot.kind.value for slot in classify_slots(tasks, service, criteria))
 
 
 def tasks_by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:

@@ -1,5 +1,5 @@
 """Finds the problems in a cluster that need attention, and explains their causes.
 
-`problems` evaluates the stored state, for `orch status`, the web UI and notifications. `explanation` implements `orch
-explain`. `diagnosis` and `network_problems` evaluate what `orch doctor` measures.
+Managers run `problems` on the stored state, for `orch status`, the web UI and notifications. `explanation` implements
+`orch explain`. `diagnosis` and `network_problems` evaluate what `orch doctor` measures.
 """

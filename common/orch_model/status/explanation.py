@@ -36,7 +36,7 @@ from orch_model.services.revisions import is_waiting
 from orch_model.services.rollouts import has_running_update, was_rolled_back
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping
 from orch_model.status.problem import ClusterProblem, with_causes
-from orch_model.status.problems import NO_LEADER, find_problems
+from orch_model.status.problems import NO_LEADER
 from orch_model.status.service_wording import refusal_text
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
@@ -122,14 +122,14 @@ class _Subject(NamedTuple):
     since_unix_ms: int = 0
 
 
-def explain(snapshot: Snapshot, kind: Kind, object_id: str) -> Explanation:
+def explain(snapshot: Snapshot, kind: Kind, object_id: str, problems: Sequence[ClusterProblem] = ()) -> Explanation:
     """Builds the explanation of a service, task, node or stack: its state, its history and its problems.
 
-    An object that no longer exists is explained from `Snapshot.events` alone.
+    An object that no longer exists is explained from `Snapshot.events` alone. `problems` are the whole cluster's.
     """
     subject = _find_subject(snapshot, kind, object_id)
     past = _past(snapshot, _events_about(snapshot, subject), subject.tasks, subject.stack_id)
-    problems = with_causes(find_problems(snapshot), lambda problem: _concerns(snapshot, problem, subject))
+    problems = with_causes(problems, lambda problem: _concerns(snapshot, problem, subject))
     return Explanation(kind, subject.name, subject.state, [*past, *_shortened(subject.present)], problems)
 
 

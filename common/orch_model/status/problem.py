@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from enum import IntEnum, StrEnum
 from typing import Literal
 
+from orch_proto.control_pb2 import Problem
 from orch_support.text import format_duration
 
 #: The kinds of object that can have a problem, in the order in which problems of the same severity are listed.
@@ -92,6 +93,26 @@ class ClusterProblem:
     repair: Repair | None = field(default=None, kw_only=True)
     #: How the problem affects stacks that its object does not belong to, if it does.
     impact: Impact | None = field(default=None, kw_only=True)
+
+    def to_message(self) -> Problem:
+        """Returns the problem in the form in which a manager sends it."""
+        values = asdict(self)
+        if self.impact:
+            values["impact"]["is_on_all_stacks"] = self.impact.stacks is None
+        return Problem(**values)
+
+    @staticmethod
+    def from_message(message: Problem) -> ClusterProblem:
+        """Returns the problem that a manager has sent."""
+        values = {each.name: getattr(message, each.name) for each in fields(ClusterProblem)}
+        values |= {"severity": Severity(message.severity), "repair": None, "impact": None}
+        if message.repair.kind in list(RepairKind):  # a newer manager may know other repairs
+            values["repair"] = Repair(RepairKind(message.repair.kind), message.repair.target)
+        if message.HasField("impact"):
+            impact = message.impact
+            stacks = None if impact.is_on_all_stacks else frozenset(impact.stacks)
+            values["impact"] = Impact(stacks, impact.summary, impact.cause, impact.advice)
+        return ClusterProblem(**values)
 
     def is_about(self, kind: str, name: str) -> bool:
         """Returns whether this problem belongs to the object with the given kind and name."""

@@ -14,7 +14,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
-from orch import Client, OrchError, Principal, UserRole
+from orch import Client, ClusterProblem, OrchError, Principal, UserRole
 from orch_gateway.web.rows import RowTables
 from orch_gateway.web.shared_reads import SharedReads
 from orch_model.status.snapshot import Snapshot
@@ -32,6 +32,9 @@ _RETRY_S: Final = 0.5
 _CPU_SHARE: Final = 0.06
 _SHORTEST_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 0.3
+#: Finding the problems visits every task, so the feed pauses for this many times as long as the manager took.
+_STATUS_PAUSE_FACTOR: Final = 15
+_LONGEST_STATUS_PAUSE_S: Final = 5.0
 _GATEWAY_FAILED: Final = "the gateway has failed; see the node's log"
 _KINDS: Final = ("node", "stack", "service", "task")
 
@@ -56,10 +59,11 @@ class Feed:
         self._groups: dict[str, dict[str, Task]] = {}
         self._events: deque[ClusterEvent] = deque(maxlen=defaults.WEB_UI_EVENTS)
         self._info = ClusterInfoResponse()
+        self._problems: list[ClusterProblem] = []
         #: Why the copy may be out of date: the last error of each background activity, or "" if it works.
         self._failures: dict[str, str] = {}
         #: The activities that have neither succeeded nor failed yet. Nothing is published until this is empty.
-        self._starting = {"watch", "confirm"}
+        self._starting = {"watch", "confirm", "status"}
         self._changed = asyncio.Event()
         self._nodes_changed = asyncio.Event()
         self._published = asyncio.Event()
@@ -108,6 +112,7 @@ class Feed:
         async with self._copy, TaskGroup() as group:
             group.create_task(self._repeat("watch", self._watch))
             group.create_task(self._repeat("confirm", self._confirm))
+            group.create_task(self._repeat("status", self._read_status))
             group.create_task(self._repeat("events", self._follow_events))
             group.create_task(self._repeat("publish", self._publish))
 
@@ -178,6 +183,17 @@ class Feed:
                 async with asyncio.timeout(_CONFIRM_S):
                     await self._nodes_changed.wait()
 
+    async def _read_status(self) -> None:
+        """Asks the manager for the problems again and again, because some arise only as time passes."""
+        while True:
+            started_s = time.monotonic()
+            problems = await self.client.cluster.status()
+            if problems != self._problems or self._failures.get("status") != "":
+                self._problems = problems
+                self._report("status")
+            pause_s = _STATUS_PAUSE_FACTOR * (time.monotonic() - started_s)
+            await asyncio.sleep(min(max(pause_s, _RETRY_S), _LONGEST_STATUS_PAUSE_S))
+
     async def _follow_events(self) -> None:
         """Keeps the feed's recent events up to date: reads the past events, and then follows new ones.
 
@@ -208,9 +224,10 @@ class Feed:
             self._snapshot = Snapshot(
                 now_unix_ms(), self._info, nodes, stacks, services, tasks, tuple(self._events), dict(self._groups)
             )
-            failure = self._failures["confirm"] or self._failures["watch"] or self._failures.get("events", "")
+            failures = (self._failures.get(each) for each in ("confirm", "watch", "status", "events"))
+            failure = next(filter(None, failures), "")
             try:
-                self._latest_change = encode(self._rows.update(self._snapshot, failure))
+                self._latest_change = encode(self._rows.update(self._snapshot, failure, self._problems))
             except Exception:
                 self._rows.mark_stale(_GATEWAY_FAILED)
                 self._version += 1  # skip a version so every tab gets all rows, since some may have changed

@@ -38,7 +38,7 @@ from orch_model.services.rollouts import update_state
 from orch_model.services.standalone_runs import awaits_start, is_started
 from orch_model.services.task_counts import count_tasks
 from orch_model.status.explanation import task_note
-from orch_model.status.problems import ClusterProblem, Settled, find_problems
+from orch_model.status.problem import ClusterProblem
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse, EventLevel
@@ -65,7 +65,6 @@ class RowTables:
         self._previous = Snapshot(0)
         self._tables: dict[str, dict[str, Json]] = {"nodes": {}, "stacks": {}, "services": {}, "tasks": {}}
         self._values: Json = {}
-        self._settled = Settled()
         self._events: list[Json] = []
 
     def everything(self) -> Json:
@@ -76,7 +75,7 @@ class RowTables:
         """Marks the state that `everything` returns as out of date, until the next successful `update`."""
         self._values = self._values | {"stale": reason}
 
-    def update(self, new: Snapshot, failure: str) -> Json:
+    def update(self, new: Snapshot, failure: str, problems: Sequence[ClusterProblem] = ()) -> Json:
         """Updates the rows from a new snapshot, and returns a message with only what has changed.
 
         In the message, a removed row is None.
@@ -84,15 +83,13 @@ class RowTables:
         Args:
             new: the cluster's current state.
             failure: why that state may be out of date, or an empty string.
+            problems: the problems that the manager has found.
         """
         old = self._previous
         all_services, groups, down = new.services_and_containers, new.groups, new.down
         nodes = _changed(old.nodes, new.nodes)
         stacks = _changed(old.stacks, new.stacks)
         services, tasks = _affected_services_and_tasks(old, new)
-        self._settled.nodes -= nodes
-        self._settled.services -= services | _with_changed_memory_kills(old, new)
-        problems = find_problems(new, self._settled)
         stack_names = {stack.annotations.name for stack in new.stacks.values()}
         known = {id(event) for event in old.events}
         events = [event_row(event) for event in new.events if id(event) not in known]
@@ -164,13 +161,6 @@ def _affected_services_and_tasks(old: Snapshot, new: Snapshot) -> tuple[set[str]
     for snapshot in (old, new):
         services.update(snapshot.tasks[key].service_id for key in tasks if key in snapshot.tasks)
     return services, tasks
-
-
-def _with_changed_memory_kills(old: Snapshot, new: Snapshot) -> set[str]:
-    if old.memory_kills == new.memory_kills:
-        return set()
-    killed = {name for name, kills in new.memory_kills.items() if kills != old.memory_kills.get(name)}
-    return {key for key, service in new.services.items() if service.spec.annotations.name in killed}
 
 
 def _compact(**fields: object) -> Json:

@@ -12,6 +12,7 @@ from orch_consensus.errors import DatastoreFull
 from orch_manager.api.autolock import Autolock
 from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
+from orch_manager.api.cluster_status import cluster_status
 from orch_manager.api.issuer_settings import list_zones, remove_zone, set_external_account, set_zone
 from orch_manager.api.listing import Lister
 from orch_manager.api.logins import list_logins, remove_login, set_login
@@ -56,7 +57,7 @@ from orch_rpc.audit_wording import AuditAction
 from orch_rpc.authorization import current_call
 from orch_rpc.caller_categories import Callers, category_of
 from orch_rpc.channels import STALE_METADATA
-from orch_rpc.errors import Denial
+from orch_rpc.errors import Denial, Unavailable
 
 _Context = Any
 _Receivers = control.ReceiversResponse
@@ -308,6 +309,18 @@ class ControlService(ControlServicer):
     async def ClusterInfo(self, request: control.ClusterInfoRequest, context: _Context) -> control.ClusterInfoResponse:
         """Returns the status of the cluster."""
         return await self.cluster.info(stale=is_stale(context), all_managers=request.all_managers)
+
+    async def ClusterStatus(
+        self, request: control.ClusterStatusRequest, context: _Context
+    ) -> control.ClusterStatusResponse:
+        """Returns the cluster's problems. Without a quorum, they come from this manager's own copy of the state."""
+        stale = is_stale(context)
+        info = await self.cluster.info(stale=stale)
+        try:
+            await self._barrier(stale=stale or bool(info.no_leader_for_ms) or not info.raft_index)
+        except Unavailable:  # the leader had lost its quorum without knowing it yet
+            info = await self.cluster.info(stale=stale)
+        return await cluster_status(self._store, self.events, info, request.stack)
 
     async def AuditLog(self, request: control.AuditLogRequest, context: _Context) -> control.AuditLogResponse:
         """Returns a page of audit records."""

@@ -10,34 +10,21 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_manager.service_status.goals import Goal, Observed
 from orch_manager.service_status.pods import blocked_members
-from orch_manager.service_status.rollout_progress import crash_loop_reason
-from orch_manager.service_status.states import (
-    CONVERGED,
-    FAILED,
-    UNPLACED,
-    UNREACHABLE,
-    WORKING,
-    set_state,
-)
+from orch_manager.service_status.states import CONVERGED, FAILED, UNREACHABLE, WORKING, set_state
 from orch_manager.service_status.task_progress import (
-    permanent_failure,
     unreachable_reason,
-    waiting_reason,
     waiting_to_stop,
 )
 from orch_manager.state.queries import name_of
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, is_standalone, monitor_ms
 from orch_model.services.revisions import is_waiting
 from orch_model.services.slot_health import (
-    WORKING_CLASSES,
-    SlotClass,
     SlotCriteria,
     SlotHealth,
     classify_slot,
     tasks_by_slot,
 )
 from orch_model.services.task_counts import count_tasks, is_on_node, should_run
-from orch_model.services.vacancies import is_unplaced
 from orch_proto import defaults
 from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import Service, Task
@@ -117,7 +104,7 @@ class DrainGoal(Goal):
         slots = {slot.task.slot for slot in replacements if slot is not None}
         history = [task for task in tasks if task.slot in slots]
         self._crashes.report(status, service, history)
-        self._judge(status, service, replacements, history, observed)
+        self._judge_slots(status, service, replacements, history, observed)
         left = [task for task in tasks if self.concerns(task) and is_on_node(task)]
         if stopping := [task for task in left if task.node_id not in observed.down]:
             # In a graceful replacement, the old task waits for the new task, so keep the reason why the new task is not
@@ -131,37 +118,6 @@ class DrainGoal(Goal):
         elif status.state == CONVERGED and not desired:
             status.reason = "stopped"
         return status
-
-    def _judge(
-        self,
-        status: ServiceStatus,
-        service: Service,
-        replacements: Sequence[SlotHealth | None],
-        history: Sequence[Task],
-        observed: Observed,
-    ) -> None:
-        """Sets a service's state from the replacements of its tasks, with the worst replacement as the reason."""
-        unwell = [slot for slot in replacements if slot is not None and slot.kind not in WORKING_CLASSES]
-        away = [slot.task for slot in unwell if slot.kind is SlotClass.UNREACHABLE]
-        waiting = [slot.task for slot in unwell if slot.task.status.state != TASK_STATE_RUNNING]
-        if looping := [slot for slot in unwell if slot.kind is SlotClass.CRASH_LOOPING]:
-            set_state(status, FAILED, *crash_loop_reason(looping[0].crashed))
-        elif exhausted := [slot.task for slot in unwell if slot.kind is SlotClass.FAILED]:
-            set_state(status, FAILED, *permanent_failure(exhausted))
-        elif None in replacements:
-            set_state(status, WORKING, "")
-        elif not unwell:
-            set_state(status, CONVERGED, "")
-        elif len(away) == len(unwell):
-            set_state(status, UNREACHABLE, unreachable_reason(away, observed.down))
-        elif waiting:
-            lacks_only_nodes = all(is_unplaced(slot.task) or slot.kind is SlotClass.UNREACHABLE for slot in unwell)
-            set_state(
-                status, UNPLACED if lacks_only_nodes else WORKING, *waiting_reason(waiting, history, self.since_ms)
-            )
-        else:
-            period_s = self.monitor_period_ms(service) / 1000
-            set_state(status, WORKING, f"checking that new tasks stay up for {period_s:g} s")
 
     def _replacements(self, service: Service, observed: Observed) -> list[SlotHealth | None]:
         """Classifies the replacements of a service's leaving tasks. None stands for one that has yet to be created."""

@@ -4,38 +4,42 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from orch_manager.service_status.rollout_progress import CrashLog, evaluate_services
-from orch_manager.service_status.states import (
-    CONVERGED,
-    FAILED,
-    WORKING,
-    set_state,
+from orch_manager.service_status.pods import apply_pods
+from orch_manager.service_status.rollout_progress import (
+    CrashLog,
+    crash_loop_reason,
+    evaluate_with_rollout,
 )
-from orch_manager.service_status.task_progress import evaluate_removal, short_name
+from orch_manager.service_status.states import CONVERGED, FAILED, UNPLACED, UNREACHABLE, WORKING, set_state
+from orch_manager.service_status.task_progress import (
+    evaluate_removal,
+    permanent_failure,
+    short_name,
+    stable_endpoint,
+    unreachable_reason,
+    waiting_reason,
+    waiting_to_stop,
+)
 from orch_manager.state.queries import name_of
 from orch_model.services.canary import canary_count, has_canary
-from orch_model.services.modes import (
-    desired_tasks,
-    is_job,
-    is_scheduled,
-    is_stopped,
-    slot_of,
-)
+from orch_model.services.modes import desired_tasks, is_job, is_scheduled, is_stopped
 from orch_model.services.rebalance_moves import ARRIVING, QUEUED, describe, is_moving
 from orch_model.services.releases import is_in_release
 from orch_model.services.revisions import belongs_to, has_fallback, is_waiting, without_new_revision
-from orch_model.services.rollout_status import monitor_period_ms
+from orch_model.services.rollout_status import RolloutInputs, monitor_period_ms, slot_criteria
 from orch_model.services.rollout_warnings import rollout_warnings
 from orch_model.services.rollouts import forget_update, update_state, was_rolled_back
-from orch_model.services.task_counts import should_run
+from orch_model.services.slot_health import WORKING_CLASSES, SlotClass, SlotHealth, classify_slots
+from orch_model.services.task_counts import count_tasks, is_stopping, should_run
+from orch_model.services.vacancies import is_unplaced
 from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_MONITORING, ROLLOUT_PHASE_SUCCEEDED, Node, RolloutUpdate, Service, Task
 from orch_proto.types_pb2 import (
     TASK_STATE_REMOVE,
+    TASK_STATE_RUNNING,
     UPDATE_STATE_PAUSED,
-    UPDATE_STATE_ROLLBACK_COMPLETED,
 )
 
 
@@ -72,16 +76,9 @@ class Goal:
     def evaluate(self, observed: Observed) -> list[ServiceStatus]:
         """Returns the status of each service, ordered by name. A removed service is listed until it is gone."""
         stored = [each for each in observed.services if name_of(each) in self.names and not each.pending_delete]
-        views = []
-        tasks = {}
-        for service in stored:
-            view, tasks[service.id] = self._view(service, observed.tasks[service.id])
-            views.append(view)
-        found = evaluate_services(views, tasks, observed.down, since_ms=self.since_ms, now_ms=observed.now_ms)
-        for status, service, view in zip(found, stored, views, strict=True):
+        found = apply_pods(stored, {name_of(each): self._status(each, observed) for each in stored})
+        for status, service in zip(found, stored, strict=True):
             status.warnings.extend(rollout_warnings(service, observed.tasks[service.id], self.since_ms))
-            if not (is_scheduled(service) or is_stopped(service)):
-                self._crashes.report(status, view, tasks[service.id])
         for name in self.names.difference(map(name_of, stored)):
             found.append(ServiceStatus(name=name, state=FAILED, reason="it has been removed"))
         removed = [each for each in observed.services if self.removed & {each.id, each.stack_id}]
@@ -93,8 +90,7 @@ class Goal:
 
     def monitor_period_ms(self, service: Service) -> int:
         """Returns for how long this goal may watch a running task of a service before it accepts the task."""
-        view, _ = self._view(service, ())
-        return monitor_period_ms(view)
+        return monitor_period_ms(service)
 
     def concerns(self, task: Task) -> bool:
         """Returns whether the user should be told if a task of the observed services cannot confirm its stop."""
@@ -105,44 +101,71 @@ class Goal:
         """Returns whether stopping the task is the purpose of the change, rather than a step in replacing the task."""
         return task.desired_state == TASK_STATE_REMOVE
 
-    def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
-        """Returns the service and tasks to evaluate, without the aspects that this goal does not wait for.
+    def _status(self, service: Service, observed: Observed) -> ServiceStatus:
+        """Returns the status of one service, without regard to its dependencies and its pod."""
+        tasks = observed.tasks[service.id]
+        view = _without_irrelevant_rollback(service, self.since_ms)
+        status = evaluate_with_rollout(view, tasks, observed.down, since_ms=self.since_ms, now_ms=observed.now_ms)
+        if not (is_scheduled(service) or is_stopped(service)):
+            self._crashes.report(status, service, tasks)
+        return status
 
-        The base class hides only a rollback that had completed before the change began, and the rollback of a
-        job, because only a job's run says whether it works.
-        """
-        if is_job(stored) and was_rolled_back(stored):
-            stored = copy.deepcopy(stored)
-            forget_update(stored)
-        return self._without_old_rollback(stored), tasks
-
-    def _without_old_rollback(self, service: Service) -> Service:
-        status = service.rollout.update
-        if update_state(service) == UPDATE_STATE_ROLLBACK_COMPLETED and 0 < status.completed_at_unix_ms < self.since_ms:
-            service = copy.deepcopy(service)
-            service.rollout.update.kind = RolloutUpdate.KIND_UPDATE
-        return service
+    def _judge_slots(
+        self,
+        status: ServiceStatus,
+        service: Service,
+        slots: Sequence[SlotHealth | None],
+        history: Sequence[Task],
+        observed: Observed,
+    ) -> None:
+        """Sets a service's state from the slots that must work, with the worst as the reason. None is a missing one."""
+        unwell = [slot for slot in slots if slot is not None and slot.kind not in WORKING_CLASSES]
+        away = [slot.task for slot in unwell if slot.kind is SlotClass.UNREACHABLE]
+        waiting = [slot.task for slot in unwell if slot.task.status.state != TASK_STATE_RUNNING]
+        if looping := [slot for slot in unwell if slot.kind is SlotClass.CRASH_LOOPING]:
+            set_state(status, FAILED, *crash_loop_reason(looping[0].crashed))
+        elif exhausted := [slot.task for slot in unwell if slot.kind is SlotClass.FAILED]:
+            set_state(status, FAILED, *permanent_failure(exhausted))
+        elif None in slots:
+            set_state(status, WORKING, "")
+        elif not unwell:
+            set_state(status, CONVERGED, "")
+        elif len(away) == len(unwell):
+            set_state(status, UNREACHABLE, unreachable_reason(away, observed.down))
+        elif waiting:
+            lacks_only_nodes = all(is_unplaced(slot.task) or slot.kind is SlotClass.UNREACHABLE for slot in unwell)
+            set_state(
+                status, UNPLACED if lacks_only_nodes else WORKING, *waiting_reason(waiting, history, self.since_ms)
+            )
+        else:
+            period_s = self.monitor_period_ms(service) / 1000
+            set_state(status, WORKING, f"checking that new tasks stay up for {period_s:g} s")
 
 
 class ScaleGoal(Goal):
     """The goal of scaling: services must reach their replica counts, even if a rollout is waiting or paused."""
 
-    def _view(self, stored: Service, tasks: Sequence[Task]) -> tuple[Service, Sequence[Task]]:
-        is_paused_or_waiting = has_fallback(stored) and (
-            is_waiting(stored) or update_state(stored) == UPDATE_STATE_PAUSED
-        )
-        if not is_paused_or_waiting or is_job(stored):
-            return super()._view(stored, tasks)
-        service = without_new_revision(stored)
-        service.rollout.phase = ROLLOUT_PHASE_SUCCEEDED  # the stored status is about the new revision
-        if has_canary(stored):
-            _, are_additional = canary_count(stored, desired_tasks(stored) or 0)
-            if are_additional:
-                tasks = [task for task in tasks if not belongs_to(task, stored)]
-        # Ignore a task of the new revision if an older task is still live in its slot.
-        kept = {slot_of(task) for task in tasks if should_run(task) and not belongs_to(task, stored)}
-        tasks = [task for task in tasks if not (belongs_to(task, stored) and slot_of(task) in kept)]
-        return service, [_as_current(task, service) if should_run(task) else task for task in tasks]
+    def _status(self, service: Service, observed: Observed) -> ServiceStatus:
+        is_held = has_fallback(service) and (is_waiting(service) or update_state(service) == UPDATE_STATE_PAUSED)
+        desired = desired_tasks(service)
+        if not is_held or desired is None or is_job(service) or is_stopped(service) or service.reconcile_error:
+            return super()._status(service, observed)
+        # The stable revision fills the new slots, but a task of either revision counts as a replica.
+        stable = without_new_revision(service)
+        tasks = observed.tasks[service.id]
+        if has_canary(service) and canary_count(service, desired)[1]:  # the canaries are additional tasks
+            tasks = [task for task in tasks if not belongs_to(task, service)]
+        criteria = slot_criteria(RolloutInputs(stable, tasks, observed.down.__contains__, observed.now_ms))
+        slots = classify_slots(tasks, stable, replace(criteria, is_relevant=lambda _task: True))
+        counts = count_tasks(stable, tasks, observed.down)
+        status = ServiceStatus(name=name_of(service), desired=desired, running=counts.running, stopping=counts.stopping)
+        status.endpoint.CopyFrom(stable_endpoint(service))
+        self._crashes.report(status, stable, tasks)
+        is_scaled = sum(should_run(slot.task) for slot in slots) <= desired <= len(slots)
+        self._judge_slots(status, service, slots if is_scaled else [None], tasks, observed)
+        if stopping := [task for task in tasks if is_stopping(task) and task.node_id not in observed.down]:
+            set_state(status, WORKING, waiting_to_stop(stopping))
+        return status
 
 
 class RebalanceGoal(Goal):
@@ -187,10 +210,14 @@ def _is_about_to_succeed(services: Sequence[Service], awaited: Sequence[ServiceS
     return has_converged and phases <= {ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORING}
 
 
-def _as_current(task: Task, service: Service) -> Task:
-    if belongs_to(task, service):
-        return task
-    task = copy.deepcopy(task)
-    task.spec.placement.CopyFrom(service.spec.task.placement)
-    task.spec_version = service.spec_version
-    return task
+def _without_irrelevant_rollback(service: Service, since_ms: int) -> Service:
+    """Hides a rollback that had completed before a change began, and that of a job, whose run says whether it works."""
+    is_old = 0 < service.rollout.update.completed_at_unix_ms < since_ms
+    if not was_rolled_back(service) or not (is_old or is_job(service)):
+        return service
+    service = copy.deepcopy(service)
+    if is_job(service):
+        forget_update(service)
+    else:
+        service.rollout.update.kind = RolloutUpdate.KIND_UPDATE
+    return service

@@ -8,14 +8,7 @@ from typing import Final, NamedTuple
 
 from orch_manager.service_status.drains import DrainGoal, leaving_tasks
 from orch_manager.service_status.goals import Goal, Observed, RebalanceGoal, ScaleGoal
-from orch_manager.service_status.states import (
-    FAILED,
-    STALLED,
-    STUCK,
-    SUCCESSFUL,
-    UNPLACED,
-    WORKING,
-)
+from orch_manager.service_status.states import FAILED, STALLED, STUCK, SUCCESSFUL, UNPLACED, WORKING
 from orch_manager.service_status.task_progress import short_name
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of

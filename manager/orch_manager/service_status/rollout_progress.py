@@ -7,17 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from orch_manager.service_status.pods import apply_pods
-from orch_manager.service_status.states import (
-    CONVERGED,
-    FAILED,
-    UNPLACED,
-    WORKING,
-    set_state,
-    up_to_date,
-)
-from orch_manager.service_status.task_progress import NONE_DOWN, evaluate_service, short_name
-from orch_manager.state.queries import name_of
+from orch_manager.service_status.states import CONVERGED, FAILED, UNPLACED, WORKING, set_state, up_to_date
+from orch_manager.service_status.task_progress import evaluate_service, short_name
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.readiness import is_overdue
 from orch_model.services.releases import request_failure
@@ -42,44 +33,23 @@ from orch_proto.objects_pb2 import Node, Service, Task
 _WORKED: Final = (objects.ROLLOUT_PHASE_SUCCEEDED, objects.ROLLOUT_PHASE_MONITORING)
 #: The states that are derived from counting tasks, and that the rollout status may therefore override. The other states
 #: already reflect what the leader has stored.
-_COUNTED: Final = (
-    CONVERGED,
-    WORKING,
-    FAILED,
-    UNPLACED,
-)
+_COUNTED: Final = (CONVERGED, WORKING, FAILED, UNPLACED)
 
 
-def evaluate_services(
-    services: Sequence[Service],
-    tasks: Mapping[str, Sequence[Task]],
-    down: Mapping[str, Node] = NONE_DOWN,
-    *,
-    since_ms: int = 0,
-    now_ms: int,
-) -> list[ServiceStatus]:
-    """Returns the status of each service that is not being removed, ordered by name.
-
-    Args:
-        services: the services to wait for.
-        tasks: all tasks of these services, by service ID.
-        down: the nodes that are down, by ID.
-        since_ms: when the awaited change began.
-        now_ms: the current time.
-    """
-    staying = sorted((each for each in services if not each.pending_delete), key=name_of)
-    found = {}
-    for service in staying:
-        inputs = RolloutInputs(service, tasks.get(service.id, ()), down.__contains__, now_ms)
-        status = found[name_of(service)] = evaluate_service(service, inputs.tasks, down, since_ms)
-        if service.reconcile_error or is_scheduled(service) or is_stopped(service):
-            continue
-        if not is_job(service):
-            status.slots.update(count_slot_classes(inputs.tasks, service, slot_criteria(inputs)))
-        if status.state in _COUNTED and not was_rolled_back(service):
-            _apply_rollout(status, _rollout_status(inputs, since_ms), inputs)
-            status.is_unfinished = _is_unfinished(inputs, since_ms)
-    return apply_pods(staying, found)
+def evaluate_with_rollout(
+    service: Service, tasks: Sequence[Task], down: Mapping[str, Node], *, since_ms: int, now_ms: int
+) -> ServiceStatus:
+    """Returns the result of `evaluate_service`, corrected by what the leader has found out about the rollout."""
+    status = evaluate_service(service, tasks, down, since_ms)
+    if service.reconcile_error or is_scheduled(service) or is_stopped(service):
+        return status
+    inputs = RolloutInputs(service, tasks, down.__contains__, now_ms)
+    if not is_job(service):
+        status.slots.update(count_slot_classes(tasks, service, slot_criteria(inputs)))
+    if status.state in _COUNTED and not was_rolled_back(service):
+        _apply_rollout(status, _rollout_status(inputs, since_ms), inputs)
+        status.is_unfinished = _is_unfinished(inputs, since_ms)
+    return status
 
 
 def _rollout_status(inputs: RolloutInputs, since_ms: int) -> RolloutStatus:

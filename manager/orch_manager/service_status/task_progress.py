@@ -10,8 +10,8 @@ Counting tasks shows how far a service has come, but not whether a release has s
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from orch_manager.releases.migrations import is_finishing_migration
@@ -36,23 +36,23 @@ from orch_model.job_runs import describe_schedule
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.canary import awaits_promotion, canary_count, has_canary
 from orch_model.services.job_completions import SlotState, current_run
-from orch_model.services.modes import (
-    desired_tasks,
-    is_global,
-    is_job,
-    is_scheduled,
-    is_stopped,
-    is_suspended,
-    slot_of,
-)
+from orch_model.services.modes import desired_tasks, is_global, is_job, is_scheduled, is_stopped, is_suspended, slot_of
 from orch_model.services.readiness import is_overdue
-from orch_model.services.revisions import has_fallback, is_waiting
+from orch_model.services.revisions import belongs_to, has_fallback, is_waiting
 from orch_model.services.rollout_status import MAY_COMPLETE
-from orch_model.services.rollouts import has_paused_update, is_rolling_forward, update_state
-from orch_model.services.slot_health import SlotClass, SlotCriteria, classify_task, exit_advice, has_crashed
+from orch_model.services.rollouts import has_paused_update, has_unfinished_update, is_rolling_forward, update_state
+from orch_model.services.slot_health import (
+    CRASHED_CLASSES,
+    SlotClass,
+    SlotCriteria,
+    SlotHealth,
+    classify_slots,
+    exit_advice,
+    has_crashed,
+)
 from orch_model.services.stop_delay import fixed_stop_delay_ms
 from orch_model.services.task_counts import count_tasks, is_on_node, is_stopping, should_run
-from orch_model.services.vacancies import is_current, is_unplaced, not_restarted
+from orch_model.services.vacancies import is_current, is_unplaced
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ServiceStatus
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -173,76 +173,36 @@ def _awaits_only(away: Sequence[Task], status: ServiceStatus, service: Service, 
     return len(others) <= settled
 
 
-@dataclass(frozen=True, slots=True)
-class _Replicas:
-    """The tasks of a service that is not a job, grouped into the categories that decide whether it has converged."""
-
-    #: The tasks that have not been told to stop.
-    live: list[Task]
-    #: The tasks that have been told to stop.
-    ended: list[Task]
-    #: The live tasks that no rollout will replace.
-    current: list[Task]
-    #: How many of the current tasks run on nodes that are up.
-    running: int
-    #: The completed tasks that the restart policy will not replace.
-    done: list[Task]
-    #: The failed tasks that the restart policy will not replace.
-    exhausted: list[Task]
-
-
-def _sort_replicas(service: Service, tasks: Sequence[Task], down: Mapping[str, Node]) -> _Replicas:
-    state = update_state(service)
-    live = [task for task in tasks if task.desired_state <= TASK_STATE_RUNNING]
-    ended = [task for task in tasks if task.desired_state > TASK_STATE_RUNNING]
-    if state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
-        # A start-first update that tolerates failures keeps the old task if its replacement fails.
-        _, failed = not_restarted(service, [], ended)
-        failed_slots = {slot_of(task) for task in failed}
-        live = [task for task in live if is_current(task, service) or slot_of(task) not in failed_slots]
-    current = [task for task in live if is_current(task, service)]
-    if state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
-        current = [task for task in current if task.spec.placement == service.spec.task.placement]
-    if is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED:
-        current = live  # nodes that do not accept new tasks keep running the old task
-    running = sum(
-        task.status.state == task.desired_state == TASK_STATE_RUNNING and task.node_id not in down for task in current
-    )
-    done, exhausted = not_restarted(service, live, ended)
-    return _Replicas(live, ended, current, running, done, exhausted)
-
-
 def _evaluate_replicas(
     service: Service, tasks: Sequence[Task], down: Mapping[str, Node], since_ms: int
 ) -> ServiceStatus:
-    replicas = _sort_replicas(service, tasks, down)
-    counted = desired_tasks(service)
-    desired = counted or 0
-    reason, failing = _main_reason(service, replicas.live, replicas.ended, since_ms)
-    if counted == 0 and is_global(service):
+    # After the update of a global service, the nodes that do not accept new tasks keep running the old task.
+    keeps_old = is_global(service) and update_state(service) == UpdateState.UPDATE_STATE_COMPLETED
+    criteria = SlotCriteria(down.__contains__, is_relevant=lambda task: keeps_old or belongs_to(task, service))
+    slots = classify_slots(tasks, service, criteria)
+    running = sum(slot.kind is SlotClass.HEALTHY for slot in slots)
+    failed = [slot.task for slot in slots if slot.kind is SlotClass.FAILED]
+    live = list(filter(should_run, tasks))
+    if not has_unfinished_update(service):
+        # A start-first update that tolerates failures keeps the old task if its replacement fails.
+        failed_slots = set(map(slot_of, failed))
+        live = [task for task in live if slot_of(task) not in failed_slots]
+    desired = desired_tasks(service)
+    reason, failing = _main_reason(service, live, [task for task in tasks if not should_run(task)], since_ms)
+    if desired == 0 and is_global(service):
         reason = _NO_ELIGIBLE_NODE
-    if replicas.exhausted and not reason:
-        reason, failing = permanent_failure(replicas.exhausted)
-    if counted is None:
-        state = WORKING
-    elif update_state(service) == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
-        is_broken = replicas.exhausted or any(_is_broken(task, replicas.ended) for task in replicas.live)
-        state = FAILED if is_broken else ROLLED_BACK
-    elif awaits_promotion(service) and _is_canary_settled(service, replicas, desired):
-        # `apply_dependencies` changes this to AWAITS_PROMOTION, but only after the canaries have been monitored.
-        state = CONVERGED
-    else:
-        state = _state(service, replicas, desired)
-    serves_latest = replicas.running or not has_fallback(service)
+    if failed and not reason:
+        reason, failing = permanent_failure(failed)
+    serves_latest = running or not has_fallback(service)
     return ServiceStatus(
         name=name_of(service),
-        desired=desired,
-        restarts=_restarts(replicas.current, since_ms),
-        state=state,
-        canaries=replicas.running if has_canary(service) and not is_waiting(service) else None,
+        desired=desired or 0,
+        restarts=_restarts((slot.task for slot in slots if should_run(slot.task)), since_ms),
+        state=WORKING if desired is None else _state(service, slots, live, desired),
+        canaries=running if has_canary(service) and not is_waiting(service) else None,
         reason=reason,
         failing_task_id=failing,
-        endpoint=_served_endpoint(service) if serves_latest else _stable_endpoint(service),
+        endpoint=_served_endpoint(service) if serves_latest else stable_endpoint(service),
         is_idle=bool(service.idle_since_unix_ms),
     )
 
@@ -255,7 +215,7 @@ def _served_endpoint(service: Service) -> Endpoint:
     return Endpoint(spec=service.endpoint.spec, ports=served_ports(service), virtual_ips=service.endpoint.virtual_ips)
 
 
-def _stable_endpoint(service: Service) -> Endpoint:
+def stable_endpoint(service: Service) -> Endpoint:
     """Returns a service's endpoint, with each published port pointing to the target port of the stable revision.
 
     This is what users can reach while no task of the new revision is running.
@@ -268,25 +228,17 @@ def _stable_endpoint(service: Service) -> Endpoint:
     return endpoint
 
 
-def _is_broken(task: Task, ended: list[Task]) -> bool:
-    """Returns whether a live task cannot be placed on a node, or replaces a crashed task and has yet to start."""
-    if task.status.state == TASK_STATE_RUNNING or not task.restart_count:
-        return is_unplaced(task)
-    history = [each for each in ended if slot_of(each) == slot_of(task)]
-    return is_unplaced(task) or classify_task(task, history, SlotCriteria()).kind is not SlotClass.COMPLETED
-
-
-def _is_canary_settled(service: Service, replicas: _Replicas, desired: int) -> bool:
+def _is_canary_settled(service: Service, live: Sequence[Task], running: int, done: int, desired: int) -> bool:
     """Returns whether a service's canaries are all running, beside the expected number of stable tasks.
 
     Stable tasks that are being restarted after a failure are not waited for, because the update may be their fix.
     """
     wanted, are_additional = canary_count(service, desired)
-    stable = [task for task in replicas.live if task.spec_version == service.previous.spec_version]
+    stable = [task for task in live if task.spec_version == service.previous.spec_version]
     if any(task.status.state != TASK_STATE_RUNNING and not task.restart_count for task in stable):
         return False
-    canaries = replicas.running + len(replicas.done)
-    if canaries < len(replicas.live) - len(stable):
+    canaries = running + done
+    if canaries < len(live) - len(stable):
         return False
     # The exact number is unknown here: paused nodes count as desired but get no canary, and a sidecar has as many
     # canaries as its main service.
@@ -336,35 +288,41 @@ def permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
-def _state(service: Service, replicas: _Replicas, desired: int) -> ServiceStatus.State.ValueType:
-    state = update_state(service)
-    if state in _BY_UPDATE:
-        return _BY_UPDATE[state]
-    if is_waiting(service):
-        return WAITING
-    is_updating = state == UpdateState.UPDATE_STATE_UPDATING
-    all_run = len(replicas.live) == len(replicas.current) == replicas.running
-    is_settled = all_run and not is_updating and not has_canary(service)
-    empty_slots = desired - replicas.running
-    if is_settled and 0 <= empty_slots <= len(replicas.done):
-        return CONVERGED
-    is_final = is_settled and 0 <= empty_slots <= len(replicas.done) + len(replicas.exhausted)
-    if replicas.exhausted and (is_final or has_canary(service)):
+def _state(
+    service: Service, slots: Sequence[SlotHealth], live: Sequence[Task], desired: int
+) -> ServiceStatus.State.ValueType:
+    """Returns the state of a service, given the `slots` of its latest revision and the `live` tasks of any revision."""
+    update = update_state(service)
+    kinds = Counter(slot.kind for slot in slots)
+    running, failed = kinds[SlotClass.HEALTHY], kinds[SlotClass.FAILED]
+    current = [slot.task for slot in slots if should_run(slot.task)]
+    done = len(slots) - len(current) - failed
+    if update == UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED:
+        is_broken = failed or any(kinds[each] for each in CRASHED_CLASSES) or any(map(is_unplaced, live))
+        return FAILED if is_broken else ROLLED_BACK
+    if awaits_promotion(service) and _is_canary_settled(service, live, running, done, desired):
+        return CONVERGED  # `apply_dependencies` makes this AWAITS_PROMOTION once the canaries have been monitored.
+    if update in _BY_UPDATE or is_waiting(service):
+        return _BY_UPDATE.get(update, WAITING)
+    is_settled = len(live) == running and update != UpdateState.UPDATE_STATE_UPDATING and not has_canary(service)
+    if is_settled and running <= desired <= running + done + failed:
+        return CONVERGED if desired <= running + done else FAILED
+    if failed and has_canary(service):
         return FAILED
-    return UNPLACED if _lacks_only_nodes(service, replicas, desired) else WORKING
+    return UNPLACED if len(live) >= desired and _lacks_only_nodes(service, live, current) else WORKING
 
 
-def _lacks_only_nodes(service: Service, replicas: _Replicas, desired: int) -> bool:
-    """Returns whether a service lacks only nodes: all its tasks exist, and those not yet running cannot be placed."""
-    awaited = replicas.live
+def _lacks_only_nodes(service: Service, live: Sequence[Task], current: Sequence[Task]) -> bool:
+    """Returns whether some tasks of a service are not running yet, and none of those can be placed."""
+    awaited = live
     tolerated = 0
     if is_rolling_forward(service) and not has_canary(service):
         # An old task without a node is no obstacle to the rollout that will replace it.
-        awaited = replicas.current
+        awaited = current
         # The rollout also tolerates as many unplaced replicas as the previous revision would have had.
         tolerated = service.rollout.update.unplaced_before
     missing = [task for task in awaited if task.status.state < TASK_STATE_RUNNING]
-    return len(missing) > tolerated and all(map(is_unplaced, missing)) and len(replicas.live) >= desired
+    return len(missing) > tolerated and all(map(is_unplaced, missing))
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task], since_ms: int) -> tuple[str, str]:

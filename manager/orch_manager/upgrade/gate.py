@@ -27,7 +27,7 @@ _SCHEMA_MIGRATION_WAIT_S: Final = defaults.LEADER_WAIT_MS / 1000
 #: to the store.
 SERVED_ON_OLD_FORM: Final = frozenset(
     (
-        # `orch node upgrade` and `orch status` usually run on the first manager that was upgraded.
+        # `orch node upgrade` and `orch explain` usually run on the first manager that was upgraded.
         "Control/Get",
         "Control/List",
         "Control/Events",

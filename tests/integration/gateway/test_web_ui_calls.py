@@ -197,7 +197,7 @@ def test_a_page_is_stale_while_its_rows_cannot_be_made(tmp_path: Path, monkeypat
         feeds = Feeds()
         async with managers(tmp_path, 1) as cluster, _page(cluster.nodes[0], _ADMIN, feeds) as page:
             await _receive(page, lambda message: message["data"].get("stale") == "")
-            monkeypatch.setattr("orch_gateway.web.rows.find_problems", None)
+            monkeypatch.setattr("orch_gateway.web.rows._cluster_row", None)
             await _receive(page, lambda message: message["data"].get("stale"))
             async with _page(cluster.nodes[0], _ADMIN, feeds) as late:
                 assert (await _receive(late, lambda message: "stale" in message["data"]))["data"]["stale"]

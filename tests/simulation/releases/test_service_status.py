@@ -13,11 +13,11 @@ import pytest
 import orch
 from orch._convergence.wait import last_progress
 from orch_manager.state import task_states
-from orch_proto.control_pb2 import ServiceStatusReport, ServiceStatusRequest
+from orch_proto.control_pb2 import ClusterStatusRequest, ServiceStatusReport, ServiceStatusRequest
 from orch_proto.objects_pb2 import ROLLOUT_PHASE_SUCCEEDED
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
-from orch_rpc.errors import Unavailable
+from orch_rpc.errors import NotFound, Unavailable
 from support.simulation.client_harness import (
     client,
     virtual_clocks,  # noqa: F401 -- a fixture
@@ -64,6 +64,29 @@ def test_a_team_learns_nothing_about_other_services() -> None:
             for fields in ({"removed_ids": [cluster.web.id, cluster.web.stack_id]}, {"drained_node_ids": ["node0"]}):
                 (report,) = await reports(cluster, OUTSIDER, **fields)
                 assert not report.services
+
+    run(scenario())
+
+
+def test_a_team_sees_only_its_own_problems() -> None:
+    """Another owner's stack looks like one that does not exist."""
+
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+
+            async def status(caller: Caller, stack: str = "") -> str:
+                calling_as(caller, "Control/ClusterStatus")
+                context = SimpleNamespace(invocation_metadata=tuple)
+                return str(await cluster.manager.control.ClusterStatus(ClusterStatusRequest(stack=stack), context))
+
+            impossible = shop(V2)
+            impossible.services[0].task.placement.constraints.append("node.labels.missing==1")
+            await cluster.apply(impossible)
+            await asyncio.sleep(120)
+            assert "shop_web" in await status(LOCAL, "shop")
+            assert "shop" not in await status(OUTSIDER)
+            with pytest.raises(NotFound):
+                await status(OUTSIDER, "shop")
 
     run(scenario())
 

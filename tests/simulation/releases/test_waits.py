@@ -15,7 +15,7 @@ from orch_docker.filters import Filters
 from orch_gateway.docker.swarm import tasks as docker_tasks
 from orch_gateway.mirror import MirroredState
 from orch_manager.state import task_states
-from orch_model.services.rollouts import update_state
+from orch_model.services.rollouts import has_paused_update, update_state
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_ACTION_PAUSE, UPDATE_STATE_COMPLETED
 from support.simulation.client_harness import (
@@ -26,6 +26,7 @@ from support.simulation.client_harness import (
 from support.simulation.cluster import service, stack
 from support.simulation.pod_harness import member
 from support.simulation.shop_harness import (
+    BROKEN,
     FIRST,
     GLOBAL,
     JOB,
@@ -250,6 +251,35 @@ def test_a_broken_member_of_a_pod_ends_the_wait(broken: str, other: str, *, is_u
             reason = "update paused" if is_update else f"waits for shop_{broken}, which is in its pod"
             assert f"shop_{other}: {reason}" in last.reasons
             assert f"{broken}.1 failed" in last.reasons or not is_update
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("order", "replicas", "running", "outcome"),
+    [
+        (START_FIRST, 5, 5, CONVERGED),
+        (START_FIRST, 1, 1, CONVERGED),
+        (START_FIRST, 0, 0, CONVERGED),
+        ("", 5, 4, orch.Outcome.FAILED),
+    ],
+)
+def test_scaling_does_not_wait_for_a_paused_update(
+    order: str, replicas: int, running: int, outcome: orch.Outcome
+) -> None:
+    """A task of either revision counts as a replica. The broken revision matters only if it has cost a replica."""
+
+    async def scenario() -> None:
+        async with deployed(shop()) as cluster:
+            cluster.behaviour.broken_env = "BROKEN=1"
+            broken = shop(BROKEN + order)
+            broken.services[0].update.failure_action = FAILURE_ACTION_PAUSE
+            await cluster.deploy(broken)
+            assert has_paused_update(cluster.web)
+            services = client(cluster).services
+            scaled = await services.scale("shop_web", replicas)
+            last = await last_progress(services.wait(scaled.value, timeout_s=40, scaling=True))
+            assert (last.outcome, last.services[0].running) == (outcome, running)
 
     run(scenario())
 

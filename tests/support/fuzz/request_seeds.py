@@ -134,6 +134,7 @@ def _simple(method: str, first_field: str) -> dict[str, Any]:
         "Control/List": {"kind": "OBJECT_KIND_TASK"},
         "Control/ScaleServices": {"scales": [{"service": "shop_web", "replicas": 2}]},
         "Control/Rebalance": {"targets": ["shop"], "dry_run": True},
+        "Control/ClusterStatus": {"stack": "shop"},
         "Control/WatchServiceStatus": {"services": ["shop_web"]},
         "Control/PlanScale": {"scales": [{"service": "shop_web", "replicas": 2}]},
         "Control/PlanUpdate": {"kind": "OBJECT_KIND_SERVICE", "id": "shop_web", "restart": True},

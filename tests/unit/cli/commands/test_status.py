@@ -5,14 +5,13 @@ import json
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from orch import ClusterProblem, Severity
 from orch_cli.commands.status import print_problems
-from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
-from orch_proto.objects_pb2 import RolloutUpdate, Service
-from orch_proto.types_pb2 import CANARY_STAGE_WAITING, OBJECT_KIND_SERVICE
-from orch_rpc.errors import FailedPrecondition
+from orch_model.status.problems import NO_LEADER
+from orch_proto.control_pb2 import ClusterStatusResponse
 from support.cli.fake_control import FakeControl, orch, serving
 
 
@@ -43,41 +42,32 @@ def test_the_status_is_unknown_without_a_manager(tmp_path: Path) -> None:
     assert (result.status, json.loads(result.out)["status"]) == (3, "unknown")
 
 
-def test_the_status_needs_no_leader(tmp_path: Path) -> None:
-    """It makes no call that only a leader answers."""
+def test_a_canary_is_mentioned_without_a_leader(tmp_path: Path) -> None:
+    """Only a leader knows its requests, so the command makes no other call."""
 
     class Leaderless(FakeControl):
-        async def ClusterInfo(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
-            return ClusterInfoResponse(no_leader_for_ms=60_000)
-
-        async def List(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
-            raise FailedPrecondition("cannot list", "there is no leader")
+        async def ClusterStatus(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
+            problem = ClusterProblem(NO_LEADER, Severity.CRITICAL, "cluster", "cluster", "has no leader", "")
+            return ClusterStatusResponse(problems=[problem.to_message()], awaiting_promotion=["web"])
 
     async def scenario() -> None:
         async with serving(tmp_path, Leaderless()) as host:
             result = await orch("--host", host, "status")
-        assert (result.status, "has no leader" in result.out) == (2, True)
+        assert (result.status, "has no leader" in result.out, "awaits promotion" in result.out) == (2, True, True)
 
     asyncio.run(scenario())
 
 
-def test_a_canary_is_mentioned_without_a_leader(tmp_path: Path) -> None:
-    """Only a leader knows its requests."""
+def test_a_manager_of_an_older_version_is_explained(tmp_path: Path) -> None:
+    """It does not know the call, so the status is unknown until that manager is upgraded."""
 
-    class Leaderless(FakeControl):
-        async def ClusterInfo(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
-            return ClusterInfoResponse(no_leader_for_ms=60_000, raft_index=1)
-
-        async def Events(self, *_: Any) -> Any:  # noqa: N802 -- gRPC's name
-            yield ClusterEvent()
+    class Old(FakeControl):
+        async def ClusterStatus(self, _request: Any, context: Any) -> Any:  # noqa: N802 -- gRPC's name
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
 
     async def scenario() -> None:
-        waiting = RolloutUpdate(kind=RolloutUpdate.KIND_UPDATE, canary=CANARY_STAGE_WAITING)
-        manager, canary = Leaderless(), Service(id="web", rollout={"update": waiting})
-        canary.spec.endpoint.routes.add(host="a.test", port=80)
-        manager.put(OBJECT_KIND_SERVICE, canary)
-        async with serving(tmp_path, manager) as host:
+        async with serving(tmp_path, Old()) as host:
             result = await orch("--host", host, "status")
-        assert (result.status, "awaits promotion" in result.out) == (2, True)
+        assert (result.status, "orch node upgrade" in result.err) == (3, True)
 
     asyncio.run(scenario())

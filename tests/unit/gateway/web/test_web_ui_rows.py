@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_gateway.web.rows import RowTables, event_row, image_tag
+from orch_model.status.problems import find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ClusterEvent, ClusterInfoResponse
@@ -104,15 +105,6 @@ def test_a_failed_task_costs_no_work_for_other_tasks() -> None:
     assert per_node[0] == per_node[1] < 50
 
 
-def test_time_alone_can_bring_a_problem() -> None:
-    """A service that is skipped until it changes must not be one whose task is slow to start."""
-    service = Service(id="web", spec={"mode": {"replicated": {"replicas": 1}}})
-    task = Task(id="1", service_id="web", slot=1, desired_state=types.TASK_STATE_RUNNING)
-    snapshot, rows = Snapshot(1, services={"web": service}, tasks={"1": task}), RowTables()
-    assert not rows.update(snapshot, "")["problems"]
-    assert rows.update(replace(snapshot, now_unix_ms=3_600_000), "")["problems"]
-
-
 @pytest.mark.parametrize(
     ("image", "tag"),
     [
@@ -148,7 +140,7 @@ def test_a_container_is_listed_until_it_is_removed() -> None:
         update = rows.update(Snapshot(1, tasks={"t": task}), "")
         row = update["services"]["s"]
         seen.append((row["isStopped"], row["desired"], update["tasks"]["t"]["state"]))
-        assert "container" not in [problem["kind"] for problem in rows.everything()["problems"]]
+        assert "container" not in [problem.kind for problem in find_problems(Snapshot(1, tasks={"t": task}))]
     assert seen == [(True, 0, "created"), (False, 1, "running"), (True, 0, "failed")]
     assert rows.update(Snapshot(1), "")["services"] == {"s": None}
 

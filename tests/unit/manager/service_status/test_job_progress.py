@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.service_status.rollout_progress import evaluate_services
+from orch_manager.service_status.rollout_progress import evaluate_with_rollout
 from orch_manager.state import task_states
 from orch_model.services.rollout_status import RolloutInputs, evaluate_rollout
 from orch_proto.control_pb2 import ServiceStatus
@@ -27,7 +27,7 @@ def status_of(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Servi
             tasks.append(task)
     status = evaluate_rollout(RolloutInputs(job, tasks, lambda _: False, now_ms=1000))
     job.rollout.phase, job.rollout.evaluation.cause = status.phase, status.cause
-    return evaluate_services([job], {"job": tasks}, now_ms=1000)[0].state
+    return evaluate_with_rollout(job, tasks, {}, since_ms=0, now_ms=1000).state
 
 
 @pytest.mark.parametrize(

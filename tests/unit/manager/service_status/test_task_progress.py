@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_manager.service_status.goals import Goal, Observed
 from orch_manager.service_status.reports import is_stuck
-from orch_manager.service_status.rollout_progress import evaluate_services
 from orch_manager.service_status.states import up_to_date
 from orch_manager.service_status.task_progress import evaluate_service
 from orch_proto.control_pb2 import ServiceStatus
@@ -82,6 +82,7 @@ def test_a_global_service_has_converged_when_the_counted_nodes_run_it() -> None:
     )
     service.global_nodes = 2
     tasks = [make_task(service, 0, RUNNING), make_task(service, 0, RUNNING)]
+    tasks[0].node_id, tasks[1].node_id = "n1", "n2"
     assert evaluate_service(service, tasks[:1]).state == ServiceStatus.STATE_WORKING
     assert evaluate_service(service, tasks).state == ServiceStatus.STATE_CONVERGED
     tasks[0].spec_version, tasks[0].spec.container.image = 4, "web:0"
@@ -230,7 +231,7 @@ def test_arbitrary_tasks_are_counted_correctly(
 
 def test_removed_services_are_ignored() -> None:
     """A service that is being removed is excluded from the progress."""
-    assert evaluate_services([make_service(pending_delete=True)], {}, now_ms=0) == []
+    assert Goal((), 0).evaluate(Observed([make_service(pending_delete=True)], {}, {}, 0)) == []
 
 
 def test_a_rollback_names_the_crash_that_caused_it() -> None:

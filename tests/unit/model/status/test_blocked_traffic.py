@@ -34,7 +34,7 @@ def test_a_blocked_path_is_listed_once_and_explains_both_nodes() -> None:
     assert (problem.severity, problem.command) == (Severity.CRITICAL, "fix")
     assert problem.affected({"shop", "other"}) == {"shop"}
     for node_id in ("n1", "n2"):
-        assert list(explain(snapshot, "node", node_id).problems) == [problem]
+        assert list(explain(snapshot, "node", node_id, find_problems(snapshot)).problems) == [problem]
 
 
 def test_a_blocked_path_that_no_stack_needs_is_a_warning() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from orch_model.status.explanation import Step, explain
-from orch_model.status.problems import NO_LEADER
+from orch_model.status.problems import NO_LEADER, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE, EVENT_LEVEL_FAILURE, ClusterEvent
@@ -57,8 +57,11 @@ def test_an_explanation_omits_other_objects_problems_except_a_missing_leader() -
     """Without a leader, the rest of the explanation may be out of date."""
     snapshot = restarting()
     snapshot.info.no_leader_for_ms = 1
-    assert [each.key for each in explain(snapshot, "node", "n1").problems] == [NO_LEADER]
-    assert [each.key for each in explain(snapshot, "task", "t4").problems] == [NO_LEADER, "service/web/crash"]
+    assert [each.key for each in explain(snapshot, "node", "n1", find_problems(snapshot)).problems] == [NO_LEADER]
+    assert [each.key for each in explain(snapshot, "task", "t4", find_problems(snapshot)).problems] == [
+        NO_LEADER,
+        "service/web/crash",
+    ]
 
 
 def test_a_long_list_of_waits_says_how_many_it_omits() -> None:
@@ -133,6 +136,6 @@ def test_the_old_tasks_of_a_dead_node_are_counted_and_not_called_crashes() -> No
 def test_a_removed_node_is_explained_although_the_cluster_has_problems() -> None:
     snapshot = healthy(replicas=1)
     snapshot.nodes["n1"].status.state = NODE_STATE_DOWN
-    explanation = explain(replace(snapshot), "node", "removed")
+    explanation = explain(replace(snapshot), "node", "removed", find_problems(snapshot))
     assert explanation.state == "no longer exists"
     assert not explanation.problems

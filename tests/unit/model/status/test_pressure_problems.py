@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from orch._status import find_status
 from orch_gateway.web.rows import RowTables
+from orch_manager.api.cluster_status import _response
 from orch_model.request_limits.check import violations
 from orch_model.resource_pressure import hide_consumers
 from orch_model.status.problems import find_problems
@@ -93,16 +93,16 @@ def test_a_stack_is_not_well_while_the_disk_of_its_volume_is_full() -> None:
     snapshot = replace(snapshot, stacks={"k": Stack(id="k", annotations={"name": "shop"})})
     task = snapshot.tasks["t1"]
     snapshot.services["s"].spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="shop_data")
-    assert not find_status(replace(snapshot), "shop")
+    assert not _response(replace(snapshot), "shop").problems
     task.node_id = "n2"
-    assert [each.name for each in find_status(replace(snapshot), "shop")] == ["node-2"]
-    (row,) = RowTables().update(replace(snapshot), "")["problems"]
+    assert [each.name for each in _response(replace(snapshot), "shop").problems] == ["node-2"]
+    (row,) = RowTables().update(snapshot, "", find_problems(replace(snapshot)))["problems"]
     assert row["stacks"] == ["shop"]
     moved = Task()
     moved.CopyFrom(task)
     moved.id, moved.node_id = "t2", "n1"
     moved.meta.created_at_unix_ms += 1
-    assert not find_status(replace(snapshot, tasks={"t1": task, "t2": moved}), "shop")
+    assert not _response(replace(snapshot, tasks={"t1": task, "t2": moved}), "shop").problems
 
 
 def test_a_size_is_rounded_to_the_largest_unit_that_leaves_two_digits() -> None:

@@ -16,13 +16,14 @@ from hypothesis import strategies as st
 from orch_model.events import FAILED_OVER
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.status.explanation import Kind, explain
-from orch_model.status.problems import NO_LEADER, Severity, find_problems
+from orch_model.status.problem import ClusterProblem, Impact, Repair, RepairKind
+from orch_model.status.problems import NO_LEADER, Settled, Severity, find_problems
 from orch_model.status.snapshot import Snapshot
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE, ClusterEvent
-from orch_proto.objects_pb2 import Service, Stack, Wait
+from orch_proto.objects_pb2 import Service, Stack, Task, Wait
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.version import VERSION
 from support.rollouts import set_update_state
@@ -99,7 +100,7 @@ def test_each_kind_of_failure_has_its_cause_and_command(
     assert "2 of 3 replicas" in problem.summary
     assert cause in problem.cause
     assert command in problem.command
-    explanation = explain(snapshot, "service", "s")
+    explanation = explain(snapshot, "service", "s", find_problems(snapshot))
     assert explanation.problems == [problem]
     assert explanation.steps[-2].text.startswith("web.2 replaces task t2, which ended: ")
     assert problem.cause.endswith("; the next attempt is in 5 seconds")
@@ -274,7 +275,7 @@ def test_no_objects_cause_an_exception(seed: int, share: float) -> None:
         assert not cause
     for kind in get_args(Kind):
         for object_id in ("s", "n1", "n2", "t1", "t4", "gone"):
-            explain(snapshot, kind, object_id)
+            explain(snapshot, kind, object_id, find_problems(snapshot))
 
 
 def _calls(snapshot: Snapshot) -> int:
@@ -483,3 +484,24 @@ def test_a_diverged_copy_is_told_apart_from_an_orphaned_one() -> None:
     assert only(snapshot).summary.startswith("has an orphaned copy on ")
     kept.state = types.VOLUME_COPY_STATE_DIVERGED
     assert "diverged" in only(snapshot).summary
+
+
+def test_time_alone_can_bring_a_problem() -> None:
+    """A service that is skipped until it changes must not be one whose task is slow to start."""
+    service = Service(id="web", spec={"mode": {"replicated": {"replicas": 1}}})
+    task = Task(id="1", service_id="web", slot=1, desired_state=types.TASK_STATE_RUNNING)
+    snapshot, settled = Snapshot(1, services={"web": service}, tasks={"1": task}), Settled()
+    assert not find_problems(snapshot, settled)
+    assert find_problems(replace(snapshot, now_unix_ms=3_600_000), settled)
+
+
+@pytest.mark.parametrize(
+    "impact", [None, Impact(None, "all"), Impact(frozenset(), "none"), Impact(frozenset("ab"), "s", "c", "a")]
+)
+@pytest.mark.parametrize("repair", [None, Repair(RepairKind.START_STACK, "shop")])
+def test_a_problem_reaches_the_client_unchanged(impact: Impact | None, repair: Repair | None) -> None:
+    """An impact on all stacks differs from one on none."""
+    problem = ClusterProblem(
+        "key", Severity.CRITICAL, "node", "n", "s", "c", "a", "r", "o", 5, "by", "st", "t", repair=repair, impact=impact
+    )
+    assert ClusterProblem.from_message(problem.to_message()) == problem

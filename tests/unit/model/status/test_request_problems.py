@@ -92,7 +92,7 @@ def test_the_explanation_of_a_stack_has_the_problems_of_its_status() -> None:
     """A broken backup target belongs to no stack, and concerns them all."""
     snapshot = failing()
     snapshot.info.troubled_backups.add(id="state", failure={"code": Cause.DENIED})
-    assert [each.key for each in explain(snapshot, "stack", "k").problems] == [
+    assert [each.key for each in explain(snapshot, "stack", "k", find_problems(snapshot)).problems] == [
         "service/shop_web/requests",
         BROKEN_TARGET,
     ]

@@ -42,7 +42,7 @@ def test_a_host_has_one_problem_with_one_key(snapshot: Snapshot, severity: Sever
     problem = only(snapshot)
     assert (problem.key, problem.severity, problem.summary) == (f"service/web/certificate/{HOST}", severity, summary)
     assert problem.advice
-    assert explain(snapshot, "service", "s").problems == [problem]
+    assert explain(snapshot, "service", "s", find_problems(snapshot)).problems == [problem]
 
 
 def test_services_that_share_a_host_share_its_problem() -> None:
