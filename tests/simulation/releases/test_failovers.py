@@ -382,3 +382,13 @@ async def test_a_moved_volume_is_never_without_a_standby(world: World) -> None:
         written = [event.new for event in watch.drain() if isinstance(event, Event) and event.new]
     moved = [copy for copy in written if (copy.node_id, copy.state) == (new.node_id, CURRENT)]
     assert {copy.standby.node_id for copy in moved} == {old.node_id}
+
+
+def test_a_failover_restarts_the_stable_task_with_its_own_port() -> None:
+    """The port of the update that is under way belongs to the new revision, so the stable task must not wait for it."""
+    shape = Shape(replicas=1, one_per_node=True, failure_action="rollback", health_check=False, long_monitor=False)
+    shape = replace(shape, route=True, protected=True, idle=True, secret=True, migration="one-shot")
+    shape = replace(shape, volume=True, standby=True, failover=True)
+    play(
+        shape, ops.Deploy(), ops.RemoveNode(node=2), ops.Deploy(), ops.Deploy(hurry=True, new_port=True), ops.FailOver()
+    )

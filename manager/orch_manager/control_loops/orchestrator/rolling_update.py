@@ -400,7 +400,8 @@ def _failure(slots: Slots, config: UpdateConfig, progress: UpdateProgress) -> st
         return ""
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
     noun = "canaries" if has_canary(service) else "tasks"
-    what = f"{len(progress.failed)} of {_update_size(slots)} {noun} failed, the first {where}"
+    size = max(_update_size(slots), len(progress.failed))  # The service may have been scaled down meanwhile.
+    what = f"{len(progress.failed)} of {size} {noun} failed, the first {where}"
     live = slots.live.get(progress.failed[0], ())
     if overdue := next(filter(is_overdue, live), None):
         return f"{what}: {overdue.status.error}"

@@ -151,6 +151,8 @@ class VolumeLocks:
         revision = copy_of(service)
         revision.spec_version = task.spec_version
         revision.spec.task.CopyFrom(task.spec)
+        if task.spec_version != service.spec_version:
+            revision.spec.endpoint.CopyFrom(task.endpoint.spec)  # The new task waits for the ports in it.
         if not _keeps_placement(transaction, task, service, plan.target):
             revision.spec.task.placement.CopyFrom(service.spec.task.placement)
         new = task_states.new_task(revision, slot_of(task), task_id=new_ids[task.id], now_ms=transaction.now_unix_ms)
