@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from orch_model.services.modes import Slot, slot_of
 from orch_model.services.restart import EXIT_STATES, is_clean_exit, is_restart, was_lost
+from orch_model.services.task_counts import should_run
 from orch_model.services.vacancies import has_finished_its_work, not_restarted
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
@@ -88,7 +89,7 @@ def classify_slot(tasks: Sequence[Task], service: Service, criteria: SlotCriteri
     Returns:
         The slot's class, or None if the slot has no relevant task and may yet get one.
     """
-    live = [task for task in tasks if is_live(task) and criteria.is_relevant(task)]
+    live = [task for task in tasks if should_run(task) and criteria.is_relevant(task)]
     if live:
         found = [classify_task(task, tasks, criteria) for task in live]
         return next((each for each in found if each.kind in WORKING_CLASSES), found[0])
@@ -115,11 +116,15 @@ def classify_task(task: Task, slot_tasks: Sequence[Task], criteria: SlotCriteria
     return SlotHealth(SlotClass.CRASH_LOOPING if is_loop else SlotClass.RESTARTING, task, ended)
 
 
+def classify_slots(tasks: Iterable[Task], service: Service, criteria: SlotCriteria) -> list[SlotHealth]:
+    """Classifies all slots of a service, except those that scaling has removed and those that may yet get a task."""
+    kept = (task for task in tasks if task.desired_state != TASK_STATE_REMOVE)
+    return list(filter(None, (classify_slot(each, service, criteria) for each in tasks_by_slot(kept).values())))
+
+
 def count_slot_classes(tasks: Iterable[Task], service: Service, criteria: SlotCriteria) -> Counter[str]:
     """Returns how many slots of a service are in each class, by the class's name, such as "crash-looping"."""
-    kept = (task for task in tasks if task.desired_state != TASK_STATE_REMOVE)
-    slots = (classify_slot(each, service, criteria) for each in tasks_by_slot(kept).values())
-    return Counter(slot.kind.value for slot in slots if slot is not None)
+    return Counter(slot.kind.value for slot in classify_slots(tasks, service, criteria))
 
 
 def tasks_by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
@@ -128,11 +133,6 @@ def tasks_by_slot(tasks: Iterable[Task]) -> dict[Slot, list[Task]]:
     for task in tasks:
         by_slot.setdefault(slot_of(task), []).append(task)
     return by_slot
-
-
-def is_live(task: Task) -> bool:
-    """Returns whether a task has not been told to stop. It may have yet to start, or may just have exited."""
-    return task.desired_state <= TASK_STATE_RUNNING
 
 
 def has_crashed(task: Task) -> bool:

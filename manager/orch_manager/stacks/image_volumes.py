@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.stacks.images import Pin, in_batches, read_config_on_nodes, resolve_in_registry
-from orch_manager.stacks.update_defaults import (
-    ImageVolumes,
-    needed_services,
-    outgoing_containers,
-    takes_traffic,
-    written_mount,
-)
+from orch_manager.stacks.update_defaults import ImageVolumes, needed_services, outgoing_containers, takes_traffic
 from orch_manager.store.tables import StoreReader
+from orch_model.services.exclusive_resources import written_mounts
 from orch_model.services.pods import sidecar_target
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
@@ -36,7 +30,7 @@ def images_to_read(reader: StoreReader, specs: Sequence[ServiceSpec], pins: Mapp
     for spec in specs:
         container, name = spec.task.container, spec.annotations.name
         is_in_pod = name in targets or sidecar_target(spec.task)
-        if written_mount(container) or not (is_in_pod or takes_traffic(spec, needed)):
+        if written_mounts(container) or not (is_in_pod or takes_traffic(spec, needed)):
             continue
         for current in reader.find(Service, name=name):
             for old in (current.spec.task.container, *outgoing_containers(reader, current)):
@@ -67,9 +61,8 @@ async def read_image_volumes(
 async def _read(
     calls: NodeCallClient, images: Mapping[str, str], credentials_for: _Credentials | None, digest: str
 ) -> list[str] | None:
-    if config_json := await read_config_on_nodes(calls, digest):
-        with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            return [str(path) for path in json.loads(config_json)["config"].get("Volumes") or ()]
+    if (paths := await read_config_on_nodes(calls, digest, "Volumes")) is not None:
+        return paths
     if "@" in digest and images[digest] and credentials_for is not None:
         with suppress(OrchError, TimeoutError):
             async with asyncio.timeout(defaults.IMAGE_PLATFORMS_WAIT_MS / 1000):

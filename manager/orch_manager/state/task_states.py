@@ -8,6 +8,7 @@ from typing import Final
 from orch_model.services.modes import Slot, is_job, is_scheduled
 from orch_model.services.readiness import has_own_ports, port_wait
 from orch_model.services.standalone_runs import node_pin
+from orch_model.services.task_counts import should_run as should_run  # noqa: PLC0414 - the control loops use it with the others
 from orch_proto.objects_pb2 import (
     NODE_STATE_DOWN,
     NODE_STATE_READY,
@@ -47,17 +48,17 @@ def state_name(state: State.ValueType) -> str:
     return _NAMES.get(state, str(state))
 
 
-def should_run(task: Task) -> bool:
-    """Returns whether the task's desired state is RUNNING or an earlier one."""
-    return task.desired_state <= RUNNING
-
-
 def is_serving(task: Task) -> bool:
     """Returns whether a task's observed and desired states are both RUNNING.
 
     Proxies that poll the Docker API route to these tasks.
     """
     return task.status.state == RUNNING == task.desired_state
+
+
+def has_live_process(task: Task) -> bool:
+    """Returns whether a task's process has started, has not exited, and has not been told to stop."""
+    return should_run(task) and STARTING <= task.status.state <= RUNNING
 
 
 def is_terminal(task: Task) -> bool:
