@@ -373,7 +373,7 @@ Global___Repository: _TypeAlias = Repository  # noqa: Y015
 @_typing.final
 class BackupCall(_message.Message):
     """Asks a node to run one step of a backup operation with restic. Only the leader sends this call. The node reports its
-    progress as ImageTransfer, at least every few seconds, and ends with RelayResult.backups.
+    progress as Progress, at least every few seconds, and ends with RelayResult.backups.
     The errors have these codes:
       PERMISSION_DENIED   the target refuses the credentials      UNAUTHENTICATED     the password is wrong
       DEADLINE_EXCEEDED   the target is unreachable or unmounted  OUT_OF_RANGE        the target is full

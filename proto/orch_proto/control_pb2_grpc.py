@@ -660,7 +660,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RunBackups(self, request, context):
-        """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+        """Runs backups now, and continues if the client disconnects. Streams `progress`, `saved` and `warning`, and
         then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
         further errors are sent as warnings.
         """

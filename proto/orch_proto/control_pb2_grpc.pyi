@@ -127,7 +127,7 @@ class ControlStub:
     GetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]
     ListBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]
     RunBackups: _grpc.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]
-    """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+    """Runs backups now, and continues if the client disconnects. Streams `progress`, `saved` and `warning`, and
     then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
     further errors are sent as warnings.
     """
@@ -249,7 +249,7 @@ class ControlAsyncStub(ControlStub):
     GetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.GetBackupTargetRequest, _backups_pb2.BackupTargetResponse]  # type: ignore[assignment]
     ListBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.ListBackupsRequest, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
     RunBackups: _aio.UnaryStreamMultiCallable[_backups_pb2.BackupSelection, _node_pb2.RelayOutput]  # type: ignore[assignment]
-    """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+    """Runs backups now, and continues if the client disconnects. Streams `progress`, `saved` and `warning`, and
     then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
     further errors are sent as warnings.
     """
@@ -656,7 +656,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.BackupSelection,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RelayOutput], _abc.AsyncIterator[_node_pb2.RelayOutput]]:
-        """Runs backups now, and continues if the client disconnects. Streams `image_transfer`, `saved` and `warning`, and
+        """Runs backups now, and continues if the client disconnects. Streams `progress`, `saved` and `warning`, and
         then `result`. A failed backup does not stop the other backups. The call then ends with the first error, and
         further errors are sent as warnings.
         """

@@ -636,7 +636,7 @@ class RestoreProgress(_message.Message):
     message: _builtins.str
     warning: _builtins.str
     @_builtins.property
-    def transfer(self) -> _node_pb2.ImageTransfer: ...
+    def transfer(self) -> _node_pb2.Progress: ...
     @_builtins.property
     def result(self) -> Global___RestoreClusterResponse:
         """The result, which is the last message of the stream."""
@@ -645,7 +645,7 @@ class RestoreProgress(_message.Message):
         self,
         *,
         message: _builtins.str = ...,
-        transfer: _node_pb2.ImageTransfer | None = ...,
+        transfer: _node_pb2.Progress | None = ...,
         warning: _builtins.str = ...,
         result: Global___RestoreClusterResponse | None = ...,
     ) -> None: ...

@@ -3708,26 +3708,6 @@ class RelayInput(_message.Message):
 Global___RelayInput: _TypeAlias = RelayInput  # noqa: Y015
 
 @_typing.final
-class BuildProgress(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TEXT_FIELD_NUMBER: _builtins.int
-    text: _builtins.str
-    """A progress line of a pull or push."""
-    def __init__(
-        self,
-        *,
-        text: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["text", b"text"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___BuildProgress: _TypeAlias = BuildProgress  # noqa: Y015
-
-@_typing.final
 class ExecOutput(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3756,14 +3736,13 @@ class RelayOutput(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EXEC_OUTPUT_FIELD_NUMBER: _builtins.int
-    BUILD_PROGRESS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
     LOG_LINES_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     ATTACHED_FIELD_NUMBER: _builtins.int
-    IMAGE_TRANSFER_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     PUSHED_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     TRANSFERRED_FIELD_NUMBER: _builtins.int
@@ -3783,8 +3762,6 @@ class RelayOutput(_message.Message):
     @_builtins.property
     def exec_output(self) -> Global___ExecOutput: ...
     @_builtins.property
-    def build_progress(self) -> Global___BuildProgress: ...
-    @_builtins.property
     def result(self) -> Global___RelayResult: ...
     @_builtins.property
     def error(self) -> Global___CallError: ...
@@ -3795,7 +3772,7 @@ class RelayOutput(_message.Message):
         """in place of `ready`"""
 
     @_builtins.property
-    def image_transfer(self) -> Global___ImageTransfer: ...
+    def progress(self) -> Global___Progress: ...
     @_builtins.property
     def pushed(self) -> Global___ManifestDescriptor: ...
     @_builtins.property
@@ -3808,14 +3785,13 @@ class RelayOutput(_message.Message):
         self,
         *,
         exec_output: Global___ExecOutput | None = ...,
-        build_progress: Global___BuildProgress | None = ...,
         result: Global___RelayResult | None = ...,
         error: Global___CallError | None = ...,
         ready: _builtins.bool = ...,
         log_lines: Global___LogLines | None = ...,
         data: _builtins.bytes = ...,
         attached: Global___AttachedStreams | None = ...,
-        image_transfer: Global___ImageTransfer | None = ...,
+        progress: Global___Progress | None = ...,
         pushed: Global___ManifestDescriptor | None = ...,
         volume: Global___VolumeReport | None = ...,
         transferred: Global___TransferredVolume | None = ...,
@@ -3824,11 +3800,11 @@ class RelayOutput(_message.Message):
         end_of_data: _builtins.bool = ...,
         operation_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "operation_id", b"operation_id", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "log_lines", b"log_lines", "operation_id", b"operation_id", "output", b"output", "progress", b"progress", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_lines", b"log_lines", "operation_id", b"operation_id", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "data", b"data", "end_of_data", b"end_of_data", "error", b"error", "exec_output", b"exec_output", "log_lines", b"log_lines", "operation_id", b"operation_id", "output", b"output", "progress", b"progress", "pushed", b"pushed", "ready", b"ready", "result", b"result", "saved", b"saved", "transferred", b"transferred", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed", "volume", "transferred", "warning", "saved", "end_of_data", "operation_id"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["exec_output", "result", "error", "ready", "log_lines", "data", "attached", "progress", "pushed", "volume", "transferred", "warning", "saved", "end_of_data", "operation_id"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 
@@ -3951,8 +3927,8 @@ class RelayResult(_message.Message):
 Global___RelayResult: _TypeAlias = RelayResult  # noqa: Y015
 
 @_typing.final
-class ImageTransfer(_message.Message):
-    """Progress of an image or volume transfer. Nodes keep it in memory; it never enters the Raft log."""
+class Progress(_message.Message):
+    """The progress of work on an image, a volume or a backup: a line of text, or byte counts. It is never stored."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3960,30 +3936,30 @@ class ImageTransfer(_message.Message):
         ValueType = _typing.NewType("ValueType", _builtins.int)
         V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ImageTransfer._Phase.ValueType], _builtins.type):
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Progress._Phase.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
-        PHASE_UNSPECIFIED: ImageTransfer._Phase.ValueType  # 0
-        PHASE_PULLING: ImageTransfer._Phase.ValueType  # 1
-        PHASE_UNPACKING: ImageTransfer._Phase.ValueType  # 2
-        PHASE_COMPRESSING: ImageTransfer._Phase.ValueType  # 3
-        PHASE_PUSHING: ImageTransfer._Phase.ValueType  # 4
-        PHASE_COPYING: ImageTransfer._Phase.ValueType  # 210
-        PHASE_VERIFYING: ImageTransfer._Phase.ValueType  # 211
-        PHASE_SAVING: ImageTransfer._Phase.ValueType  # 212
-        PHASE_RESTORING: ImageTransfer._Phase.ValueType  # 213
-        PHASE_PREPARING: ImageTransfer._Phase.ValueType  # 214
+        PHASE_UNSPECIFIED: Progress._Phase.ValueType  # 0
+        PHASE_PULLING: Progress._Phase.ValueType  # 1
+        PHASE_UNPACKING: Progress._Phase.ValueType  # 2
+        PHASE_COMPRESSING: Progress._Phase.ValueType  # 3
+        PHASE_PUSHING: Progress._Phase.ValueType  # 4
+        PHASE_COPYING: Progress._Phase.ValueType  # 210
+        PHASE_VERIFYING: Progress._Phase.ValueType  # 211
+        PHASE_SAVING: Progress._Phase.ValueType  # 212
+        PHASE_RESTORING: Progress._Phase.ValueType  # 213
+        PHASE_PREPARING: Progress._Phase.ValueType  # 214
 
     class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
-    PHASE_UNSPECIFIED: ImageTransfer.Phase.ValueType  # 0
-    PHASE_PULLING: ImageTransfer.Phase.ValueType  # 1
-    PHASE_UNPACKING: ImageTransfer.Phase.ValueType  # 2
-    PHASE_COMPRESSING: ImageTransfer.Phase.ValueType  # 3
-    PHASE_PUSHING: ImageTransfer.Phase.ValueType  # 4
-    PHASE_COPYING: ImageTransfer.Phase.ValueType  # 210
-    PHASE_VERIFYING: ImageTransfer.Phase.ValueType  # 211
-    PHASE_SAVING: ImageTransfer.Phase.ValueType  # 212
-    PHASE_RESTORING: ImageTransfer.Phase.ValueType  # 213
-    PHASE_PREPARING: ImageTransfer.Phase.ValueType  # 214
+    PHASE_UNSPECIFIED: Progress.Phase.ValueType  # 0
+    PHASE_PULLING: Progress.Phase.ValueType  # 1
+    PHASE_UNPACKING: Progress.Phase.ValueType  # 2
+    PHASE_COMPRESSING: Progress.Phase.ValueType  # 3
+    PHASE_PUSHING: Progress.Phase.ValueType  # 4
+    PHASE_COPYING: Progress.Phase.ValueType  # 210
+    PHASE_VERIFYING: Progress.Phase.ValueType  # 211
+    PHASE_SAVING: Progress.Phase.ValueType  # 212
+    PHASE_RESTORING: Progress.Phase.ValueType  # 213
+    PHASE_PREPARING: Progress.Phase.ValueType  # 214
 
     PHASE_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
@@ -3992,7 +3968,8 @@ class ImageTransfer(_message.Message):
     LAYER_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
-    phase: Global___ImageTransfer.Phase.ValueType
+    TEXT_FIELD_NUMBER: _builtins.int
+    phase: Global___Progress.Phase.ValueType
     peer: _builtins.str
     """The registry, or the host name of the other node."""
     done_bytes: _builtins.int
@@ -4006,24 +3983,27 @@ class ImageTransfer(_message.Message):
     """The volume that is being transferred, if the figures describe a volume instead of an image."""
     repository: _builtins.str
     """The repository of backups that is being written or read."""
+    text: _builtins.str
+    """A line for the user. If it is set, the other fields are empty."""
     def __init__(
         self,
         *,
-        phase: Global___ImageTransfer.Phase.ValueType = ...,
+        phase: Global___Progress.Phase.ValueType = ...,
         peer: _builtins.str = ...,
         done_bytes: _builtins.int = ...,
         total_bytes: _builtins.int = ...,
         layer: _builtins.str = ...,
         volume: _builtins.str = ...,
         repository: _builtins.str = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "repository", b"repository", "total_bytes", b"total_bytes", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "layer", b"layer", "peer", b"peer", "phase", b"phase", "repository", b"repository", "text", b"text", "total_bytes", b"total_bytes", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImageTransfer: _TypeAlias = ImageTransfer  # noqa: Y015
+Global___Progress: _TypeAlias = Progress  # noqa: Y015
 
 @_typing.final
 class ImageTransfersCall(_message.Message):
@@ -4052,12 +4032,12 @@ class ImageTransfersResult(_message.Message):
         VALUE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         @_builtins.property
-        def value(self) -> Global___ImageTransfer: ...
+        def value(self) -> Global___Progress: ...
         def __init__(
             self,
             *,
             key: _builtins.str = ...,
-            value: Global___ImageTransfer | None = ...,
+            value: Global___Progress | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -4067,13 +4047,13 @@ class ImageTransfersResult(_message.Message):
 
     TRANSFERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def transfers(self) -> _containers.MessageMap[_builtins.str, Global___ImageTransfer]:
+    def transfers(self) -> _containers.MessageMap[_builtins.str, Global___Progress]:
         """Downloads in progress, by the image ID or digest that tasks are pinned to."""
 
     def __init__(
         self,
         *,
-        transfers: _abc.Mapping[_builtins.str, Global___ImageTransfer] | None = ...,
+        transfers: _abc.Mapping[_builtins.str, Global___Progress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...

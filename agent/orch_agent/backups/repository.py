@@ -27,7 +27,7 @@ from orch_model.backups.targets import is_directory, target_problem
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupTarget, Repository, Retention, SavedBackup
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 from orch_support import loggers
 
 log = loggers.get("backups")
@@ -60,7 +60,7 @@ class ResticRepository:
         progress: its `done_bytes` follows the command that is running.
     """
 
-    def __init__(self, target: BackupTarget, repository: Repository, progress: ImageTransfer | None = None) -> None:
+    def __init__(self, target: BackupTarget, repository: Repository, progress: Progress | None = None) -> None:
         problem = target_problem(target)
         if problem:
             raise RelayFailed("INVALID_ARGUMENT", problem)
@@ -71,7 +71,7 @@ class ResticRepository:
         self.warnings: list[str] = []
         self._target = target
         self._repository = repository
-        self._progress = progress or ImageTransfer()
+        self._progress = progress or Progress()
 
     async def open(self, *, create: bool = False) -> Self:
         """Checks that the target answers and has the repository. Call it first: the other methods wait much longer."""

@@ -11,10 +11,10 @@ from orch_agent.client_threads import run_for_client
 from orch_agent.volumes.reading import remove_privileged_xattrs
 from orch_images import files
 from orch_proto.backups_pb2 import BackupSource
-from orch_proto.node_pb2 import ImageTransfer, VolumeReport
+from orch_proto.node_pb2 import Progress, VolumeReport
 
 
-async def restore_volume(source: BackupSource, staged: Path, progress: ImageTransfer) -> VolumeReport:
+async def restore_volume(source: BackupSource, staged: Path, progress: Progress) -> VolumeReport:
     """Returns once the data is on disk, and keeps `progress` up to date until then.
 
     Raises:

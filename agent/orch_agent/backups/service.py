@@ -25,7 +25,7 @@ from orch_agent.volumes.unpacking import require_space
 from orch_images.store import ImageStore
 from orch_model.backups.repositories import STATE, repository_of, volume_of
 from orch_proto.backups_pb2 import BackupCall, SavedBackup
-from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult
+from orch_proto.node_pb2 import Progress, RelayOutput, RelayResult
 
 
 class _Step:
@@ -37,13 +37,13 @@ class _Step:
         self.call = call
         self.started_s = time.monotonic()
         name = call.repositories[0].name
-        self.progress = ImageTransfer(phase=ImageTransfer.PHASE_PREPARING, volume=volume_of(name), repository=name)
+        self.progress = Progress(phase=Progress.PHASE_PREPARING, volume=volume_of(name), repository=name)
         self.repositories = [ResticRepository(call.target, each, self.progress) for each in call.repositories]
         self.repository = self.repositories[0]
 
     def begin_saving(self, size_bytes: int, volume: str = "") -> SavedBackup:
         """Resets the progress, and returns the description of the new backup."""
-        self.progress.CopyFrom(ImageTransfer(phase=ImageTransfer.PHASE_SAVING, total_bytes=size_bytes, volume=volume))
+        self.progress.CopyFrom(Progress(phase=Progress.PHASE_SAVING, total_bytes=size_bytes, volume=volume))
         self.progress.repository = repository_of(volume) if volume else self.repository.name
         description = SavedBackup()
         description.CopyFrom(self.call.description)
@@ -100,7 +100,7 @@ class BackupCalls:
             case BackupCall.STEP_FORGET:
                 return await _forget(call, step.repository)
             case BackupCall.STEP_CHECK:
-                step.progress.phase = ImageTransfer.PHASE_VERIFYING
+                step.progress.phase = Progress.PHASE_VERIFYING
                 await step.repository.check()
             case BackupCall.STEP_TEST_WRITING:
                 await step.repository.test_writing()

@@ -24,7 +24,7 @@ from orch_model.backups.repositories import IMAGES, unlocked
 from orch_proto import defaults
 from orch_proto.backups_pb2 import SavedBackup
 from orch_proto.daemon_pb2 import RestoreFromTargetRequest, RestoreProgress
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 from orch_rpc.errors import FailedPrecondition
 
 CANNOT_RESTORE: Final = "cannot restore the cluster"
@@ -41,7 +41,7 @@ class TargetReader:
         self._images_dir = options.state_dir / "images"
         self._scratch = options.state_dir / "uploads"
         self._workers = ImageWorkers(options.state_dir, options.run_dir)
-        self._transfer = ImageTransfer(phase=ImageTransfer.PHASE_RESTORING, repository=IMAGES)
+        self._transfer = Progress(phase=Progress.PHASE_RESTORING, repository=IMAGES)
 
     async def read_state(self) -> tuple[SavedBackup, bytes, list[str]]:
         """Downloads the newest backup of the cluster's state, or the newest up to the requested time.

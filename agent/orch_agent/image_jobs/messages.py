@@ -6,7 +6,7 @@ from typing import Any
 from orch_images.registry.credentials import Login
 from orch_images.registry.meter import Transfer
 from orch_model.access.image_scope import UNLIMITED, ImageScope
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 from orch_support.helper_protocol import Message
 
 # ---- from the daemon -------------------------------------------------------------------------------
@@ -108,7 +108,7 @@ class BuildSettings(Message, frozen=True):
 # ---- from the job ----------------------------------------------------------------------------------
 
 
-class Progress(Message, frozen=True):
+class ProgressText(Message, frozen=True):
     """A line of progress text from an image job, to show to the user."""
 
     text: str
@@ -119,9 +119,9 @@ class Transferred(Message, frozen=True):
 
     transfer: Transfer
 
-    def to_proto(self) -> ImageTransfer:
+    def to_proto(self) -> Progress:
         """Converts the progress report to the protobuf message that clients receive."""
-        return ImageTransfer(**asdict(self.transfer))
+        return Progress(**asdict(self.transfer))
 
 
 class Pushed(Message, frozen=True):
@@ -139,4 +139,4 @@ class JobResult(Message, frozen=True):
     images: list[tuple[str, tuple[str, ...]]]
 
 
-JobOutput = Progress | Transferred | Pushed | JobResult
+JobOutput = ProgressText | Transferred | Pushed | JobResult

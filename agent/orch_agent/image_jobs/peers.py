@@ -62,7 +62,7 @@ class ImagePeers:
         self._channel = channel
         self._in_progress: SingleFlight[None] = SingleFlight()
         #: Progress of the downloads under way, by image ID or digest.
-        self.transfers: dict[str, calls.ImageTransfer] = {}
+        self.transfers: dict[str, calls.Progress] = {}
         self._permits = asyncio.Semaphore(MAX_FETCHES)
 
     async def fetch(self, reference: str, image_id: str) -> None:
@@ -115,7 +115,7 @@ class ImagePeers:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="fetch-") as file:
                 received = 0
                 source = dispatcher.ImageSource()
-                transfer = self.transfers[image_id] = calls.ImageTransfer(phase=calls.ImageTransfer.PHASE_PULLING)
+                transfer = self.transfers[image_id] = calls.Progress(phase=calls.Progress.PHASE_PULLING)
                 call = dispatcher_pb2_grpc.RelayStub(channel).FetchImage(request)
                 try:
                     async for part in call:
@@ -128,7 +128,7 @@ class ImagePeers:
                         await asyncio.to_thread(append_to_archive, file.file, part.data)
                 finally:
                     call.cancel()
-                transfer.phase = calls.ImageTransfer.PHASE_UNPACKING
+                transfer.phase = calls.Progress.PHASE_UNPACKING
                 transfer.total_bytes = received
                 # A service can pair any name with any ID, so the name needs the manager's confirmation.
                 name = reference if source.tagged_at_unix_ms or "@" in image_id else ""

@@ -134,7 +134,7 @@ def _terminate_on_disconnect(connection: socket.socket) -> None:
 
 def _execute(store: ImageStore, job: messages.ImageJob, agent: AgentChannel) -> list[ImageInfo]:
     def progress(text: str) -> None:
-        agent.send(messages.Progress(text))
+        agent.send(messages.ProgressText(text))
 
     def on_transfer(transfer: Transfer) -> None:
         agent.send(messages.Transferred(transfer))

@@ -37,7 +37,7 @@ class ImagePulls:
         self._root = root
         self._in_progress: SingleFlight[None] = SingleFlight()
         #: Progress of the downloads under way, by reference.
-        self.transfers: dict[str, calls.ImageTransfer] = {}
+        self.transfers: dict[str, calls.Progress] = {}
         self._permits = asyncio.Semaphore(MAX_PULLS)
 
     async def pull(self, reference: str, login: calls.RegistryLogin | None = None, platform: str = "") -> None:

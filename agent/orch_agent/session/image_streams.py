@@ -108,7 +108,7 @@ class ImageStreams:
         try:
             while not await _ends_within(fetching, defaults.TRANSFER_PROGRESS_MS / 1000):
                 if transfer := self._peers.transfers.get(call.image_id):
-                    await client.send(calls.RelayOutput(image_transfer=transfer))
+                    await client.send(calls.RelayOutput(progress=transfer))
             await fetching
         finally:
             fetching.cancel()
@@ -131,8 +131,8 @@ class ImageStreams:
         pruning = asyncio.create_task(work, name="image-prune")
         try:
             while not await _ends_within(pruning, PRUNE_PROGRESS_S):
-                progress = calls.BuildProgress(text=f"{self._node().hostname}: {self._collection.progress_text}")
-                await client.send(calls.RelayOutput(build_progress=progress))
+                progress = calls.Progress(text=f"{self._node().hostname}: {self._collection.progress_text}")
+                await client.send(calls.RelayOutput(progress=progress))
             removed = await pruning
         finally:
             pruning.cancel()
@@ -143,10 +143,10 @@ class ImageStreams:
 
     async def _forward_job_output(self, client: ClientStream, output: jobs.JobOutput) -> None:
         match output:
-            case jobs.Progress(text):
-                await client.send(calls.RelayOutput(build_progress=calls.BuildProgress(text=text)))
+            case jobs.ProgressText(text):
+                await client.send(calls.RelayOutput(progress=calls.Progress(text=text)))
             case jobs.Transferred():
-                await client.send(calls.RelayOutput(image_transfer=output.to_proto()))
+                await client.send(calls.RelayOutput(progress=output.to_proto()))
             case jobs.Pushed(digest, size_bytes, media_type):
                 manifest = calls.ManifestDescriptor(digest=digest, size_bytes=size_bytes, media_type=media_type)
                 await client.send(calls.RelayOutput(pushed=manifest))

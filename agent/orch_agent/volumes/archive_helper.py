@@ -51,8 +51,8 @@ class Proceed(Message, frozen=True):
     """Tells the helper that the agent is ready to read the archive."""
 
 
-class Progress(Message, frozen=True):
-    """A progress message from the helper, which the agent forwards to the caller as an `ImageTransfer`."""
+class Processed(Message, frozen=True):
+    """A progress message from the helper, which the agent forwards to the caller as an `Progress`."""
 
     phase: _Phase
     done_bytes: _Size
@@ -67,7 +67,7 @@ class Report(Message, frozen=True):
 
 
 class _Meter:
-    """Counts the bytes that the helper has processed, and sends the agent a `Progress` message at intervals."""
+    """Counts the bytes that the helper has processed, and sends the agent a `Processed` message at intervals."""
 
     def __init__(self, agent: AgentChannel, phase: _Phase) -> None:
         self._agent = agent
@@ -80,7 +80,7 @@ class _Meter:
         now_s = time.monotonic()
         if now_s >= self._next_s:
             self._next_s = now_s + defaults.TRANSFER_PROGRESS_MS / 1000
-            self._agent.send(Progress(self._phase, self.done_bytes))
+            self._agent.send(Processed(self._phase, self.done_bytes))
 
 
 def _pack(request: Pack, agent: AgentChannel) -> Report:

@@ -84,7 +84,7 @@ async def answering(client: ClientStream, result: calls.RelayResult) -> AsyncIte
 
 
 async def run_with_progress(
-    work: Coroutine[Any, Any, _T], progress: calls.ImageTransfer, client: ClientStream, frames: CallerFrames
+    work: Coroutine[Any, Any, _T], progress: calls.Progress, client: ClientStream, frames: CallerFrames
 ) -> _T:
     """Runs `work` and returns its result, meanwhile sending the caller the `progress` that `work` keeps updating.
 
@@ -100,7 +100,7 @@ async def run_with_progress(
                 return working.result()
             if frames.listening.done():
                 raise RelayFailed("CANCELLED", "the transfer was interrupted")
-            await client.send(calls.RelayOutput(image_transfer=progress))
+            await client.send(calls.RelayOutput(progress=progress))
     finally:
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)

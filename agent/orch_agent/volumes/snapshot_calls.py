@@ -12,7 +12,7 @@ from orch_agent.volumes.btrfs.receive_helper import ROOM_BYTES
 from orch_agent.volumes.errors import VolumeError
 from orch_agent.volumes.leader_calls import CallerFrames, answering
 from orch_agent.volumes.store import VolumeStore
-from orch_proto.node_pb2 import ImageTransfer, RelayOutput, RelayResult, SnapshotCall, VolumeReport, VolumeSnapshot
+from orch_proto.node_pb2 import Progress, RelayOutput, RelayResult, SnapshotCall, VolumeReport, VolumeSnapshot
 
 
 class SnapshotCalls:
@@ -71,8 +71,8 @@ class SnapshotCalls:
             return (await inputs.next("data", "end_of_data")).data
 
         async def show(done_bytes: int) -> None:
-            progress = ImageTransfer(phase=ImageTransfer.PHASE_COPYING, done_bytes=done_bytes)
-            await client.send(RelayOutput(image_transfer=progress))
+            progress = Progress(phase=Progress.PHASE_COPYING, done_bytes=done_bytes)
+            await client.send(RelayOutput(progress=progress))
 
         await _report(client)
         await streams.receive(self._pool, snapshot, read, show)

@@ -18,7 +18,7 @@ from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
 from orch_agent.helper_process import HelperProcess, start_helper
 from orch_agent.volumes import archive_helper
-from orch_agent.volumes.archive_helper import Pack, Proceed, Progress, Report, Unpack
+from orch_agent.volumes.archive_helper import Pack, Proceed, Processed, Report, Unpack
 from orch_agent.volumes.errors import VolumeError, VolumeInUse
 from orch_agent.volumes.leader_calls import CallerFrames, answering, run_with_progress
 from orch_agent.volumes.store import StagedData, VolumeStore
@@ -31,7 +31,7 @@ from orch_support.cancellation import first_error_group
 from orch_support.fair_share import FairPermits
 
 _EXIT_TIMEOUT_S: Final = 60.0
-_BackupReader = Callable[[BackupSource, Path, calls.ImageTransfer], Coroutine[None, None, calls.VolumeReport]]
+_BackupReader = Callable[[BackupSource, Path, calls.Progress], Coroutine[None, None, calls.VolumeReport]]
 
 
 def _start(request: Pack | Unpack) -> AbstractAsyncContextManager[HelperProcess]:
@@ -46,15 +46,13 @@ async def _next_report(helper: HelperProcess, client: ClientStream) -> calls.Vol
         RelayFailed: the helper has failed.
     """
     while True:
-        message: Progress | Report = await helper.receive(Progress | Report)
+        message: Processed | Report = await helper.receive(Processed | Report)
         if isinstance(message, Report):
             return calls.VolumeReport(
                 size_bytes=message.size_bytes, warnings=message.warnings, fingerprint=message.fingerprint
             )
-        transfer = calls.ImageTransfer(
-            phase=calls.ImageTransfer.Phase.Value(message.phase), done_bytes=message.done_bytes
-        )
-        await client.send(calls.RelayOutput(image_transfer=transfer))
+        transfer = calls.Progress(phase=calls.Progress.Phase.Value(message.phase), done_bytes=message.done_bytes)
+        await client.send(calls.RelayOutput(progress=transfer))
 
 
 @dataclass(slots=True)
@@ -235,7 +233,7 @@ class VolumeTransfers:
     ) -> None:
         """Fills the staging directory from a backup, reports the result, and waits for the caller's `proceed`."""
         await inputs.next("end_of_data")
-        progress = calls.ImageTransfer(phase=calls.ImageTransfer.PHASE_RESTORING, total_bytes=call.needed_bytes)
+        progress = calls.Progress(phase=calls.Progress.PHASE_RESTORING, total_bytes=call.needed_bytes)
         report = await run_with_progress(self._read_backup(call.backup, staged, progress), progress, client, inputs)
         await client.send(calls.RelayOutput(volume=report))
         await inputs.next("proceed")

@@ -12,7 +12,7 @@ from orch_proto import defaults
 
 
 class Phase(enum.StrEnum):
-    """The current phase of a transfer. The values match the names in `ImageTransfer.Phase`."""
+    """The current phase of a transfer. The values match the names in `Progress.Phase`."""
 
     PULLING = "PHASE_PULLING"
     UNPACKING = "PHASE_UNPACKING"
@@ -24,7 +24,7 @@ class Phase(enum.StrEnum):
 class Transfer:
     """The progress of a pull or push: its phase, its peer and its byte counts.
 
-    Mirrors the `ImageTransfer` message, for worker processes, which do not load protobuf.
+    Mirrors the `Progress` message, for worker processes, which do not load protobuf.
     """
 
     phase: Phase

@@ -18,47 +18,47 @@ from orch_cli.output.pace import next_line_s
 from orch_cli.output.units import format_ago, format_elapsed, format_size, format_time
 from orch_model.enums import enum_word
 from orch_model.volumes.copies import export_command
-from orch_proto.node_pb2 import ImageTransfer, TransferredVolume
+from orch_proto.node_pb2 import Progress, TransferredVolume
 
 _UNITS: Final = ((10**9, "GB"), (10**6, "MB"), (10**3, "kB"))
 _PREPOSITIONS: Final = {
-    ImageTransfer.PHASE_PUSHING: "to",
-    ImageTransfer.PHASE_COPYING: "to",
-    ImageTransfer.PHASE_VERIFYING: "on",
-    ImageTransfer.PHASE_RESTORING: "on",
+    Progress.PHASE_PUSHING: "to",
+    Progress.PHASE_COPYING: "to",
+    Progress.PHASE_VERIFYING: "on",
+    Progress.PHASE_RESTORING: "on",
 }
 _BAR_WIDTH: Final = 20
 
 
-def phase_name(transfer: ImageTransfer) -> str:
+def phase_name(transfer: Progress) -> str:
     """Returns a transfer's phase as a verb such as ``pulling``, or ``transferring`` if it is unknown.
 
     A newer node may report a phase that this client does not know.
     """
-    if not transfer.phase or transfer.phase not in ImageTransfer.Phase.values():
+    if not transfer.phase or transfer.phase not in Progress.Phase.values():
         return "transferring"
-    return enum_word(ImageTransfer.Phase, transfer.phase)
+    return enum_word(Progress.Phase, transfer.phase)
 
 
-def describe_transfer(transfer: ImageTransfer) -> str:
+def describe_transfer(transfer: Progress) -> str:
     """Describes a transfer's progress, such as ``pulling image from node-1, 120 of 416 MB``."""
     text = f"{phase_name(transfer)} {_subject(transfer)}"
-    if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
+    if transfer.peer and transfer.phase != Progress.PHASE_COMPRESSING:
         text += f" {_PREPOSITIONS.get(transfer.phase, 'from')} {transfer.peer}"
     if not transfer.total_bytes:
         return f"{text}, {format_size(transfer.done_bytes)}" if _is_data(transfer) and transfer.done_bytes else text
     scale, unit = _unit_for(transfer.total_bytes)
-    done = "" if transfer.phase == ImageTransfer.PHASE_UNPACKING else f"{transfer.done_bytes // scale} of "
+    done = "" if transfer.phase == Progress.PHASE_UNPACKING else f"{transfer.done_bytes // scale} of "
     return f"{text}, {done}{transfer.total_bytes // scale} {unit}"
 
 
-def _subject(transfer: ImageTransfer) -> str:
+def _subject(transfer: Progress) -> str:
     if _is_data(transfer):
         return transfer.volume or f"the {transfer.repository}"
     return f"layer {transfer.layer}" if transfer.layer else "image"
 
 
-def _is_data(transfer: ImageTransfer) -> bool:
+def _is_data(transfer: Progress) -> bool:
     """Returns whether a transfer moves a volume or a backup, rather than pulling or pushing an image."""
     return bool(transfer.volume or transfer.repository)
 
@@ -113,7 +113,7 @@ class TransferDisplay:
         """Prints a message that stays on the screen, above the progress lines that are redrawn."""
         self._write(text.rstrip("\n") + "\n")
 
-    def update(self, transfer: ImageTransfer, node: str = "") -> None:
+    def update(self, transfer: Progress, node: str = "") -> None:
         """Shows the latest byte counts of a transfer. `node` distinguishes concurrent transfers."""
         elapsed_s = time.monotonic() - self._started_s
         line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(elapsed_s)})"

@@ -10,7 +10,7 @@ from typing import Final
 from orch._connection.connection import Connection
 from orch._node_calls import ask_nodes
 from orch_proto.control_pb2 import NodeResponse, ServiceStatus
-from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
+from orch_proto.node_pb2 import ImageTransfersCall, NodeCall, Progress
 from orch_rpc.errors import OrchError
 
 _POLL_S: Final = 0.5
@@ -26,7 +26,7 @@ class TaskTransfer:
     #: Host name of the task's node.
     node: str
     #: The phase of the download, and its progress in bytes.
-    transfer: ImageTransfer
+    transfer: Progress
 
 
 class PullTracker:

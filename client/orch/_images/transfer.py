@@ -11,7 +11,7 @@ from typing import BinaryIO
 from orch._connection.connection import Connection
 from orch._node_stream import node_stream
 from orch_proto import defaults
-from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, RelayResult
+from orch_proto.node_pb2 import Progress, RelayCall, RelayOutput, RelayResult
 from orch_rpc.errors import InvalidArgument, OrchError
 
 
@@ -22,7 +22,7 @@ class TransferProgress:
     #: A line of text for the user.
     message: str = ""
     #: The current phase and its byte counts.
-    counts: ImageTransfer | None = None
+    counts: Progress | None = None
     #: Why `node` did not get the image. Only `Images.deliver` and other deliveries set this.
     error: OrchError | None = None
     #: The host name of the receiving node. Only deliveries set this.
@@ -66,10 +66,10 @@ async def outputs(
 
 def report_progress(output: RelayOutput, on_progress: OnProgress) -> bool:
     """Returns whether a node's message is a progress report, and if so passes it to `on_progress`."""
-    is_progress = output.WhichOneof("output") in ("build_progress", "image_transfer", "operation_id")
+    is_progress = output.WhichOneof("output") in ("progress", "operation_id")
     if is_progress and on_progress:
-        counts = output.image_transfer if output.HasField("image_transfer") else None
-        on_progress(TransferProgress(output.build_progress.text, counts, operation_id=output.operation_id))
+        counts = output.progress if output.HasField("progress") and not output.progress.text else None
+        on_progress(TransferProgress(output.progress.text, counts, operation_id=output.operation_id))
     return is_progress
 
 

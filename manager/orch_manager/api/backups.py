@@ -8,13 +8,14 @@ from functools import partial
 
 from orch_manager.authorization.ownership import is_name_visible, out_of_scope
 from orch_manager.clock import Clock
+from orch_manager.relay.reader import Reporter, report_nothing
 from orch_manager.state.volumes.copies import has_current_copy
 from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.volumes.backups import records
 from orch_manager.volumes.backups.operations import BackupOperations, warning_of
-from orch_manager.volumes.backups.steps import BackupSteps, Reporter, report_nothing
+from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.backups.target import TargetChanges
 from orch_manager.volumes.operations.runner import OperationRun, OperationRunner
 from orch_model.backups.recovery_mode import is_in_recovery_mode

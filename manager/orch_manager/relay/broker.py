@@ -48,6 +48,8 @@ class Relay:
         self.session_closed = session_closed
         self.node_id = node_id
         self.call = call
+        #: The last output if the stream breaks. It comes from the broker, and not from the node.
+        self.interruption = CallError(code="UNAVAILABLE", message=f"the stream to node {node_id} was interrupted")
         self.opened = asyncio.Event()
         self.done = asyncio.Event()
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
@@ -201,9 +203,7 @@ class RelayBroker:
                 pump.cancel()
             await asyncio.gather(*pumps, return_exceptions=True)
             if not relay.done.is_set():
-                await relay.ended(
-                    CallError(code="UNAVAILABLE", message=f"the stream to node {relay.node_id} was interrupted")
-                )
+                await relay.ended(relay.interruption)
 
     @staticmethod
     async def _pump_up(relay: Relay, context: _Context) -> None:

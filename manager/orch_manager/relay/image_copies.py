@@ -15,9 +15,11 @@ from orch_manager.clock import Clock
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.permits import NodePermits
+from orch_manager.relay.reader import RelayReader
 from orch_manager.releases.local_images import changes_local_images, local_images
 from orch_manager.state.image_sources import sources_first
 from orch_manager.state.task_states import unschedulable_reason
+from orch_manager.state.volumes.copies import node_name
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
@@ -30,11 +32,10 @@ from orch_proto.node_pb2 import (
     NodeCall,
     RegistryLogin,
     RelayCall,
-    RelayInput,
 )
 from orch_proto.objects_pb2 import Node, Service, Stack
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
-from orch_rpc.errors import OrchError, Unavailable, from_call_error
+from orch_rpc.errors import OrchError, Unavailable
 from orch_support import loggers
 
 _log = loggers.get("images")
@@ -179,16 +180,9 @@ class ImageCopies:
         try:
             with self._permits.permitting(node_id, call):
                 async with asyncio.timeout(_FETCH_TIMEOUT_S), self._broker.open(node_id, call) as relay:
-                    async for output in relay.outputs():
-                        if output.ready:  # like every image job, a pull waits for an upload, so end it
-                            await relay.send(RelayInput(end_of_data=True))
-                        if output.HasField("error"):
-                            raise from_call_error(output.error.code, output.error.message)
-                        if output.HasField("result"):
-                            return
+                    await RelayReader(relay, what, node_name(self._store, node_id)).result()
         except TimeoutError as error:
             raise Unavailable(what, f"it took more than {_FETCH_TIMEOUT_S:g} s") from error
-        raise Unavailable(what, "the transfer was interrupted")
 
 
 def _targets(ready: Sequence[Node], source: Node) -> list[Node]:

@@ -9,20 +9,17 @@ from typing import Any, Final, TypeVar
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.broker import Relay, RelayBroker
+from orch_manager.relay.reader import RelayReader, connection_lost
 from orch_manager.state.volumes.copies import node_name
 from orch_proto import defaults
-from orch_proto.node_pb2 import BuildProgress, ImageTransfer, RelayCall, RelayInput, RelayOutput, VolumeReport
-from orch_rpc.errors import FailedPrecondition, Unavailable, from_call_error
+from orch_proto.node_pb2 import Progress, RelayCall, RelayInput, RelayOutput, VolumeReport
+from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 from orch_support.cancellation import TaskGroup
 
 _Result = TypeVar("_Result")
 _QUEUE_FRAMES: Final = 16
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = defaults.VOLUME_TRANSFER_IDLE_MS / 1000
-#: Error codes from a node that describe the backup target. They are translated, because a client would mistake them for
-#: a refusal of its own certificate or call.
-_TARGET_CODES: Final = ("PERMISSION_DENIED", "UNAUTHENTICATED", "DEADLINE_EXCEEDED", "OUT_OF_RANGE", "DATA_LOSS")
-_REPEAT: Final = "no data was lost; repeat the command when the node is ready"
 
 
 class NodeEnd:
@@ -35,7 +32,7 @@ class NodeEnd:
         #: Called with each part of the archive that the node sends.
         self.on_data: Callable[[bytes], Awaitable[None]] | None = None
         #: If set, the node's progress is forwarded to the client, with the names and the total from this message.
-        self.shown: ImageTransfer | None = None
+        self.shown: Progress | None = None
 
     async def write(self, data: bytes) -> None:
         """Sends a part of the volume's archive to the node."""
@@ -112,7 +109,7 @@ class TransferStreams:
     def say(self, text: str) -> None:
         """Queues a line of progress text for the transfer's client, or drops it if the client's queue is full."""
         if not self._outputs.full():
-            self._outputs.put_nowait(RelayOutput(build_progress=BuildProgress(text=text)))
+            self._outputs.put_nowait(RelayOutput(progress=Progress(text=text)))
 
     @asynccontextmanager
     async def open(self, what: str, node_id: str, call: RelayCall) -> AsyncIterator[tuple[NodeEnd, VolumeReport]]:
@@ -131,52 +128,46 @@ class TransferStreams:
             raise Unavailable(what, f"node {name} is unreachable", "repeat the command when it is ready: orch node ls")
         async with self._broker.open(node_id, call) as relay:
             end = NodeEnd(relay)
-            outputs = relay.outputs()
+            reader = RelayReader(relay, what, name)
             try:
                 async with asyncio.timeout(_IDLE_S):
-                    first = await self._next(what, name, outputs)
+                    first = await self._next(reader)
             except TimeoutError:
                 raise _stalled(what, name) from None
             watching = self._group.create_task(self._watch(what, node_id, session))
-            pumping = self._group.create_task(self._pump(what, name, outputs, end, watching))
+            pumping = self._group.create_task(self._pump(reader, end, watching))
             try:
                 yield end, first.volume
             finally:
                 watching.cancel()
                 pumping.cancel()
 
-    async def _next(self, what: str, name: str, outputs: AsyncIterator[RelayOutput]) -> RelayOutput:
-        output = await anext(outputs, None)
+    async def _next(self, reader: RelayReader) -> RelayOutput:
+        try:
+            output = await reader.next()
+        except OrchError:
+            self.failed_node = self.failed_node or reader.node
+            raise
         self._active_s = self.registry.clock.monotonic_s()
-        if output is None or output.HasField("error"):
-            self.failed_node = self.failed_node or name
-        if output is None or output.error.code == "UNAVAILABLE":
-            raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
-        if output.HasField("error"):
-            code = output.error.code
-            kind = FailedPrecondition if code in _TARGET_CODES else type(from_call_error(code, ""))
-            raise kind(what, f"on {name}: {output.error.message}", output.error.advice)
         return output
 
-    async def _pump(
-        self, what: str, name: str, outputs: AsyncIterator[RelayOutput], end: NodeEnd, watching: asyncio.Task[None]
-    ) -> None:
-        while not (output := await self._next(what, name, outputs)).HasField("result"):
+    async def _pump(self, reader: RelayReader, end: NodeEnd, watching: asyncio.Task[None]) -> None:
+        while not (output := await self._next(reader)).HasField("result"):
             if output.HasField("volume"):
                 await end.reports.put(output.volume)
             elif output.data and end.on_data:
                 await end.on_data(output.data)
-            elif output.HasField("image_transfer") and end.shown is not None:
+            elif output.HasField("progress") and end.shown is not None:
                 if self._outputs.qsize() >= _QUEUE_FRAMES // 2:
                     continue  # progress must not fill the queue of a slow client
-                counts = ImageTransfer(phase=output.image_transfer.phase, done_bytes=output.image_transfer.done_bytes)
+                counts = Progress(phase=output.progress.phase, done_bytes=output.progress.done_bytes)
                 counts.MergeFrom(end.shown)
                 # the node's count is an estimate, and the total is exact
-                if counts.phase == ImageTransfer.PHASE_RESTORING:
+                if counts.phase == Progress.PHASE_RESTORING:
                     counts.done_bytes = min(counts.done_bytes, counts.total_bytes)
                 elif counts.total_bytes:
                     counts.total_bytes = max(counts.total_bytes, counts.done_bytes)
-                self._outputs.put_nowait(RelayOutput(image_transfer=counts))
+                self._outputs.put_nowait(RelayOutput(progress=counts))
         watching.cancel()
         await end.reports.put(VolumeReport())
 
@@ -190,7 +181,7 @@ class TransferStreams:
             if self.registry.clock.monotonic_s() - self._active_s > _IDLE_S:
                 raise _stalled(what, name)
             await asyncio.sleep(_WATCH_S)
-        raise Unavailable(what, f"the connection to node {name} was lost", _REPEAT)
+        raise connection_lost(what, name)
 
 
 def _stalled(what: str, node: str) -> FailedPrecondition:

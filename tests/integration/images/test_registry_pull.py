@@ -399,7 +399,7 @@ def test_killed_pull_resumes(tmp_path: Path, faulty: FaultyRegistry, stop: signa
         with subprocess.Popen(command, stdin=theirs) as worker, ours, ours.makefile("rb") as events:
             theirs.close()
             ours.sendall(helper_protocol.encode(ImageJob(str(store.root), Pull(name))))
-            assert b"Progress" in events.readline()  # the pull has started
+            assert b"ProgressText" in events.readline()  # the pull has started
             time.sleep(rng.uniform(0, 0.15))
             worker.send_signal(stop)
             events.read()

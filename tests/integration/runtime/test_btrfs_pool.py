@@ -33,7 +33,7 @@ from orch_agent.volumes.store import StagedData, VolumeStore
 from orch_images.store import ImageStore
 from orch_proto import defaults
 from orch_proto.defaults import MIB
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 from orch_support import loop_devices
 from support.runtime.runtime_node import wait_for
 
@@ -329,7 +329,7 @@ def test_a_backup_reads_one_moment(host: Disk, group: list[str]) -> None:
     write(Path(store.ensure("plain").path, "rows"), b"first")
 
     async def take() -> None:
-        async with snapshotter(store).take(group, max_pause_ms=0, progress=ImageTransfer()) as snapshot:
+        async with snapshotter(store).take(group, max_pause_ms=0, progress=Progress()) as snapshot:
             write(data / "rows", b"later")
             assert snapshot.sizes == dict.fromkeys(group, 5)
             assert {(path / "rows").read_bytes() for path in snapshot.directories.values()} == {b"first"}

@@ -23,7 +23,7 @@ from orch_agent.backups.snapshots.rsync import RsyncSnapshotter
 from orch_agent.volumes.errors import NoSpace, VolumeError, VolumeNotFound
 from orch_agent.volumes.reading import fingerprint
 from orch_agent.volumes.store import StagedData, VolumeStore
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 from orch_support.waiting import run_unless
 from support.runtime.runtime_node import wait_for
 
@@ -57,7 +57,7 @@ def _take(
     snapshotter = RsyncSnapshotter(store, cast("TaskFreezer", ScriptedFreezer(change)))
 
     async def take() -> None:
-        async with snapshotter.take(volumes, max_pause_ms=max_pause_ms, progress=ImageTransfer()) as snapshot:
+        async with snapshotter.take(volumes, max_pause_ms=max_pause_ms, progress=Progress()) as snapshot:
             check(snapshot)
             for name in volumes:
                 copied = fingerprint(str(snapshot.directories[name]), lambda _size: None)
@@ -185,7 +185,7 @@ def test_interrupted_snapshot_leaves_nothing(disk: Path) -> None:
     store = VolumeStore(disk)
     with Path(store.ensure("data").path, "endless").open("wb") as file:
         file.truncate(1 << 38)
-    progress = ImageTransfer()
+    progress = Progress()
 
     async def take() -> None:
         snapshotter = RsyncSnapshotter(store, cast("TaskFreezer", None))

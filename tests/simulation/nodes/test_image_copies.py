@@ -49,7 +49,7 @@ class Disks:
                 yield RelayOutput(result={})
 
         assert call.image_fetch.keeps_names
-        yield SimpleNamespace(outputs=outputs)
+        yield SimpleNamespace(outputs=outputs, interruption=None)
 
 
 def simulate(scenario: Callable[[SimulatedCluster], Awaitable[None]]) -> None:

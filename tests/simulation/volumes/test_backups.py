@@ -398,7 +398,7 @@ async def test_a_command_says_that_it_waits_for_another_backup(harness: Harness)
     """Just after a deploy, the scheduled backup of its images can take minutes."""
 
     async def messages() -> str:
-        return "".join([each.build_progress.text async for each in harness.control.RunBackups(BackupSelection(), None)])
+        return "".join([each.progress.text async for each in harness.control.RunBackups(BackupSelection(), None)])
 
     await harness.protect()
     first, second = await asyncio.gather(messages(), messages())

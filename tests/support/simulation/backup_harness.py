@@ -108,7 +108,7 @@ class Harness:
             done_bytes = 0
             while call.repositories and call.repositories[0].name in self.endless:
                 done_bytes += self.endless[call.repositories[0].name]
-                yield RelayOutput(image_transfer={"done_bytes": done_bytes})
+                yield RelayOutput(progress={"done_bytes": done_bytes})
                 await asyncio.sleep(1)
             if call.step == BackupCall.STEP_SAVE_STATE:
                 read_backup(io.BytesIO(state))
@@ -119,7 +119,7 @@ class Harness:
             else:
                 yield RelayOutput(result=RelayResult(backups=self._apply(call)))
 
-        yield SimpleNamespace(outputs=outputs, send=send)
+        yield SimpleNamespace(outputs=outputs, send=send, interruption=None)
 
     def _refusal(self, call: BackupCall) -> str:
         for repository in call.repositories:

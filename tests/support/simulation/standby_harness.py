@@ -99,7 +99,7 @@ class Pools:
                 await self._stream(node_id, call)
             yield RelayOutput(result={})
 
-        yield SimpleNamespace(outputs=outputs, send=inputs.put)
+        yield SimpleNamespace(outputs=outputs, send=inputs.put, interruption=None)
 
     def _begin(self, node_id: str, call: SnapshotCall) -> VolumeReport:
         report = VolumeReport()

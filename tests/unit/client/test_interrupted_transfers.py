@@ -13,7 +13,7 @@ from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.errors import Internal, OrchError, OutcomeUnknown, Unavailable
 
-STOPPING = RelayOutput(build_progress={"text": "Stopping"})
+STOPPING = RelayOutput(progress={"text": "Stopping"})
 DATA, WAL = (RelayOutput(transferred={"name": name}) for name in ("data", "wal"))
 END = RelayOutput(result={})
 LOST = OutcomeUnknown("lost contact with the leader", "another manager has taken over")

@@ -19,7 +19,7 @@ from orch_agent.volumes.mount_table import mount_in
 from orch_agent.volumes.store import VolumeStore
 from orch_images import files
 from orch_proto import defaults
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 
 #: File times have steps of up to 10 ms. A write after the snapshot must not get the time of one before it.
 _SHORTEST_PAUSE_S: Final = 0.01
@@ -35,7 +35,7 @@ class BtrfsSnapshotter:
 
     @asynccontextmanager
     async def take(
-        self, volumes: Sequence[str], *, max_pause_ms: int, progress: ImageTransfer
+        self, volumes: Sequence[str], *, max_pause_ms: int, progress: Progress
     ) -> AsyncIterator[VolumeSnapshot]:
         """See `Snapshotter.take`."""
         found = await asyncio.to_thread(lambda: [self._store.readable(volume) for volume in volumes])

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Snapshotter(Protocol):
     """Takes snapshots of this node's volumes."""
 
     def take(
-        self, volumes: Sequence[str], *, max_pause_ms: int, progress: ImageTransfer
+        self, volumes: Sequence[str], *, max_pause_ms: int, progress: Progress
     ) -> AbstractAsyncContextManager[VolumeSnapshot]:
         """Yields a snapshot, which lasts until the block ends. The tasks are running again before it begins.
 

@@ -22,7 +22,7 @@ from orch_agent.volumes.errors import NoSpace, VolumeError
 from orch_agent.volumes.store import VolumeStore
 from orch_agent.volumes.unpacking import require_space
 from orch_proto import defaults
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 from orch_support.waiting import wait_until
 
 _EXIT_TIMEOUT_S: Final = 60.0
@@ -31,7 +31,7 @@ _EXIT_TIMEOUT_S: Final = 60.0
 class _Progress:
     """How far the copy has come. Later passes repeat a part of the first, and do not move it backwards."""
 
-    def __init__(self, shown: ImageTransfer) -> None:
+    def __init__(self, shown: Progress) -> None:
         self._shown = shown
         self._done_bytes: dict[str, int] = {}
 
@@ -87,12 +87,12 @@ class RsyncSnapshotter:
 
     @asynccontextmanager
     async def take(
-        self, volumes: Sequence[str], *, max_pause_ms: int, progress: ImageTransfer
+        self, volumes: Sequence[str], *, max_pause_ms: int, progress: Progress
     ) -> AsyncIterator[VolumeSnapshot]:
         """See `Snapshotter.take`."""
         if shutil.which("rsync", path=rsync_helper.PROGRAM_PATH) is None:
             raise VolumeError("rsync is not installed on the node", "install it there: apt-get install rsync")
-        progress.phase = ImageTransfer.PHASE_COPYING
+        progress.phase = Progress.PHASE_COPYING
         limit_ms = max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS
         async with AsyncExitStack() as cleanup:
             yield await self._stage(volumes, limit_ms, _Progress(progress), cleanup)

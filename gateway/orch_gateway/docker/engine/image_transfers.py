@@ -36,10 +36,10 @@ from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 
 _PHASES: Final = {
-    calls.ImageTransfer.PHASE_PULLING: "Downloading",
-    calls.ImageTransfer.PHASE_UNPACKING: "Extracting",
-    calls.ImageTransfer.PHASE_COMPRESSING: "Preparing",
-    calls.ImageTransfer.PHASE_PUSHING: "Pushing",
+    calls.Progress.PHASE_PULLING: "Downloading",
+    calls.Progress.PHASE_UNPACKING: "Extracting",
+    calls.Progress.PHASE_COMPRESSING: "Preparing",
+    calls.Progress.PHASE_PUSHING: "Pushing",
 }
 _NO_MANIFEST: Final[Json] = {
     "Descriptor": {"mediaType": "application/octet-stream", "digest": NO_MANIFEST_DIGEST, "size": 0},

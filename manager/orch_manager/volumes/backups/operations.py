@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.image_copies import ImageCopies
+from orch_manager.relay.reader import Reporter
 from orch_manager.releases.local_images import local_images
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volumes.backups import policy_of
@@ -25,14 +26,14 @@ from orch_manager.volumes.backups import records, schedule
 from orch_manager.volumes.backups.base_images import base_images
 from orch_manager.volumes.backups.groups import backup_group
 from orch_manager.volumes.backups.records import record_of
-from orch_manager.volumes.backups.steps import BackupSteps, Reporter, StepFailed, backup_call
+from orch_manager.volumes.backups.steps import BackupSteps, StepFailed, backup_call
 from orch_manager.volumes.groups import VolumeGroup
 from orch_model.backups.causes import Cause
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSettings, Retention, SavedBackup
 from orch_proto.control_pb2 import BackupPart
-from orch_proto.node_pb2 import BuildProgress, RelayOutput
+from orch_proto.node_pb2 import Progress, RelayOutput
 from orch_proto.objects_pb2 import Volume
 from orch_rpc.backups import write_part
 from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
@@ -297,8 +298,8 @@ class BackupOperations:
             for name in names:
                 lock = self._locks.setdefault(name, asyncio.Lock())
                 if lock.locked():
-                    waiting = BuildProgress(text="Waiting for a backup or check that is under way")
-                    report(RelayOutput(build_progress=waiting))
+                    waiting = Progress(text="Waiting for a backup or check that is under way")
+                    report(RelayOutput(progress=waiting))
                 await stack.enter_async_context(lock)
             yield
 

@@ -11,6 +11,7 @@ from typing import Final
 from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.errors import translate_errors
+from orch_manager.relay.reader import report_nothing
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import settings_of
 from orch_manager.state.volumes.copies import usable_copies
@@ -19,7 +20,7 @@ from orch_manager.store.schema import Kind
 from orch_manager.store.store import Store
 from orch_manager.volumes.backups import records, schedule
 from orch_manager.volumes.backups.operations import BackupOperations
-from orch_manager.volumes.backups.steps import StepFailed, report_nothing
+from orch_manager.volumes.backups.steps import StepFailed
 from orch_model.backups.repositories import STATE, volume_of
 from orch_model.services.autoscale import was_autoscaled
 from orch_model.services.modes import is_standalone

@@ -14,7 +14,7 @@ from orch_manager.volumes.operations.planner import FORCE_ADVICE, Planner
 from orch_manager.volumes.operations.planning import Plan
 from orch_model.volumes.copies import must_keep
 from orch_proto import node_pb2 as calls
-from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, TransferredVolume
+from orch_proto.node_pb2 import Progress, RelayCall, RelayOutput, TransferredVolume
 from orch_proto.objects_pb2 import Operation
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Cancelled, FailedPrecondition, NotFound, OrchError
@@ -47,7 +47,7 @@ async def export(planner: Planner, streams: TransferStreams) -> None:
                 f"{planning.names(writers)} can write to {name} during the export, so the archive may be "
                 "inconsistent; stop it first, or use the database's own backup tool"
             )
-        reader.shown = ImageTransfer(volume=name, total_bytes=found.size_bytes)
+        reader.shown = Progress(volume=name, total_bytes=found.size_bytes)
         reader.on_data = lambda data: streams.send(RelayOutput(data=data))
         packed = await reader.step()
         await reader.reports.get()
@@ -117,7 +117,7 @@ async def execute_import(execution: Execution, plan: Plan, *, context: Any) -> N
         writer = await execution.open_writer(stack, plan, calls.VolumeWriteCall(name=name, replace=plan.force))
         if not plan.force:  # No task uses the volume, and none should start to.
             await execution.lock(plan)
-        writer.shown = ImageTransfer(volume=name, peer=execution.planner.node_name(plan.target))
+        writer.shown = Progress(volume=name, peer=execution.planner.node_name(plan.target))
         await execution.streams.send(RelayOutput(ready=True))
         while (message := await context.read()) is not END_OF_STREAM and not message.input.end_of_data:
             await writer.write(message.input.data)

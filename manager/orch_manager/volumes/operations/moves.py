@@ -30,7 +30,7 @@ from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.standbys.sending import refresh_during_move, send_snapshot
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
-from orch_proto.node_pb2 import ImageTransfer, RelayCall, VolumeReadCall, VolumeReport, VolumeWriteCall
+from orch_proto.node_pb2 import Progress, RelayCall, VolumeReadCall, VolumeReport, VolumeWriteCall
 from orch_proto.objects_pb2 import Node, Operation, VolumeStandby
 from orch_rpc.errors import FailedPrecondition, Unavailable
 from orch_support.cancellation import first_error_group
@@ -203,7 +203,7 @@ async def copy_archives(execution: Execution, plan: Plan, prepared: PreparedMove
     sizes = {}
     for name, reader in prepared.readers.items():
         writer = prepared.writers[name]
-        writer.shown = ImageTransfer(volume=name, peer=node, total_bytes=prepared.sizes[name])
+        writer.shown = Progress(volume=name, peer=node, total_bytes=prepared.sizes[name])
         reader.on_data = writer.write
         await reader.step()
         written = await writer.step(end_of_data=True)

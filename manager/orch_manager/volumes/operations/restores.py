@@ -32,7 +32,7 @@ from orch_model.backups.repositories import repository_of, unlocked, volume_of
 from orch_model.backups.times import at_option, backup_time, backups_until
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSettings, BackupSource, SavedBackup
-from orch_proto.node_pb2 import ImageTransfer, VolumeWriteCall
+from orch_proto.node_pb2 import Progress, VolumeWriteCall
 from orch_proto.objects_pb2 import Node, Operation, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
@@ -295,7 +295,7 @@ async def _open_writers(execution: Execution, stack: AsyncExitStack, plan: Plan)
         if not writers:  # The first call checks the space for all.
             call.needed_bytes = min(sum(each.needed_bytes for each in plan.writes), defaults.SIZE_MAX_BYTES)
         writer = await execution.open_writer(stack, plan, call)
-        writer.shown = ImageTransfer(volume=write.name, peer=node, total_bytes=write.needed_bytes)
+        writer.shown = Progress(volume=write.name, peer=node, total_bytes=write.needed_bytes)
         writers.append(writer)
     return writers
 

@@ -63,7 +63,7 @@ class OperationRun:
 
     def report(self, output: RelayOutput) -> None:
         """Adds an output for the followers. It never blocks, and new byte counts replace the previous ones."""
-        if output.HasField("image_transfer") and self._outputs and self._outputs[-1][1].HasField("image_transfer"):
+        if _has_counts(output) and self._outputs and _has_counts(self._outputs[-1][1]):
             self._outputs.pop()
         self._serial += 1
         self._outputs.append((self._serial, output))
@@ -289,6 +289,10 @@ def visible_operations(reader: StoreReader) -> list[Operation]:
     caller = current_call().caller
     visible = (each for each in reader.all(Operation) if caller.may_see(each.team))
     return sorted(visible, key=lambda each: each.meta.created_at_unix_ms)
+
+
+def _has_counts(output: RelayOutput) -> bool:
+    return output.HasField("progress") and not output.progress.text
 
 
 def _leader_changed(what: str) -> Unavailable:

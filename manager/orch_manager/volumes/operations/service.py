@@ -26,7 +26,7 @@ from orch_manager.volumes.operations.restores import execute_restore, plan_resto
 from orch_manager.volumes.operations.runner import OperationRunner
 from orch_manager.volumes.standbys.locks import SnapshotLocks
 from orch_proto.control_pb2 import OperationPlan, VolumeTransfer
-from orch_proto.node_pb2 import BuildProgress, CallError, RelayOutput, RelayResult
+from orch_proto.node_pb2 import CallError, Progress, RelayOutput, RelayResult
 from orch_proto.objects_pb2 import Node, Operation
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, ResourceExhausted
 from orch_rpc.servers import END_OF_STREAM
@@ -123,7 +123,7 @@ class VolumeTransferApi:
     async def _start_and_follow(self, request: VolumeTransfer, context: Any = None) -> AsyncGenerator[RelayOutput]:
         planner, plan = await self._plan(request)
         if not plan.volumes:
-            yield RelayOutput(build_progress=BuildProgress(text=plan.summary))
+            yield RelayOutput(progress=Progress(text=plan.summary))
             return
         is_import = plan.kind == Operation.KIND_IMPORT
         execute = partial(execute_import, context=context) if is_import else _EXECUTORS[plan.kind]

@@ -16,7 +16,7 @@ from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.standbys.groups import group_of, record_standby
 from orch_manager.volumes.standbys.snapshots import Origin, new_snapshot_id, origin_of, outdated
 from orch_proto import defaults
-from orch_proto.node_pb2 import ImageTransfer, RelayCall, SnapshotCall, VolumeReadCall, VolumeReport, VolumeSnapshot
+from orch_proto.node_pb2 import Progress, RelayCall, SnapshotCall, VolumeReadCall, VolumeReport, VolumeSnapshot
 from orch_proto.objects_pb2 import VolumeStandby
 from orch_rpc.errors import OrchError
 from orch_support import loggers
@@ -69,7 +69,7 @@ async def send_snapshot(
         for snapshot in snapshots:
             call = SnapshotCall(step=SnapshotCall.STEP_RECEIVE, snapshots=[snapshot], needed_bytes=needed_bytes)
             receiver, _ = await stack.enter_async_context(streams.open(what, target, RelayCall(snapshot=call)))
-            receiver.shown = ImageTransfer(volume=snapshot.volume, peer=node_name(registry.store, target))
+            receiver.shown = Progress(volume=snapshot.volume, peer=node_name(registry.store, target))
             receivers.append(receiver)
         await _ask(streams, what, source, SnapshotCall(step=SnapshotCall.STEP_TAKE, snapshots=snapshots))
         if deletes:

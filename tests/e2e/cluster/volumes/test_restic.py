@@ -24,7 +24,7 @@ from orch_agent.volumes.errors import NoSpace
 from orch_kernel.process import stat_fields
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupSource, BackupTarget, Repository, Retention, SavedBackup
-from orch_proto.node_pb2 import ImageTransfer, VolumeReport
+from orch_proto.node_pb2 import Progress, VolumeReport
 from support.backup_targets import s3_target, sftp_target
 from support.cluster.playground_driver import wait_for
 from support.docker.clients import CACHE
@@ -83,7 +83,7 @@ async def save(target: BackupTarget, directory: Path, time_unix_ms: int = 1_790_
 async def restore(target: BackupTarget, backup_id: str, directory: Path) -> VolumeReport:
     await asyncio.to_thread(directory.mkdir, exist_ok=True)
     source = BackupSource(target=target, repository=VOLUME, backup_id=backup_id)
-    return await restore_volume(source, directory, ImageTransfer())
+    return await restore_volume(source, directory, Progress())
 
 
 def assert_fails(work: Coroutine[Any, Any, object], code: str, words: str = "") -> None:

@@ -10,7 +10,7 @@ from orch._convergence.progress import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
 from orch_cli.output.convergence import make_progress
 from orch_cli.output.transfers import TransferDisplay
-from orch_proto.node_pb2 import ImageTransfer
+from orch_proto.node_pb2 import Progress
 
 WEB = ServiceProgress(
     name="shop_web", desired=1, running=0, restarts=0, status=ServiceConvergence.WORKING, reason="preparing"
@@ -22,8 +22,8 @@ def shown(style: str) -> list[str]:
     stream = io.StringIO()
     progress = make_progress(style, "shop", stream)
     for tick in range(30):
-        transfer = ImageTransfer(
-            phase=ImageTransfer.PHASE_PULLING, peer="node-1", done_bytes=(100 + tick) * 10**6, total_bytes=416 * 10**6
+        transfer = Progress(
+            phase=Progress.PHASE_PULLING, peer="node-1", done_bytes=(100 + tick) * 10**6, total_bytes=416 * 10**6
         )
         progress.update([WEB], tick, {WEB.name: TaskTransfer("node-2", transfer)})
     return stream.getvalue().splitlines()
@@ -62,5 +62,5 @@ def test_a_delivery_to_many_nodes_takes_few_lines(monkeypatch: pytest.MonkeyPatc
     display = TransferDisplay(stream)
     for now_s in range(150):
         for node in "abc":
-            display.update(ImageTransfer(layer=str(now_s), done_bytes=now_s, total_bytes=150), node)
+            display.update(Progress(layer=str(now_s), done_bytes=now_s, total_bytes=150), node)
     assert len(stream.getvalue().splitlines()) == 5
