@@ -71,7 +71,7 @@ def test_a_volume_on_btrfs_from_creation_to_leaving(node: Playground) -> None:
     node.orch("backup", "run", DATA, limit_s=90)
     inside(node, "echo later >/data/part/rows")
     node.orch("volume", "export", DATA, "--output", str(node.folder / "later.tar"))
-    node.orch("volume", "restore", DATA, limit_s=90)
+    node.orch("volume", "restore", "--yes", DATA, limit_s=90)
     assert inside(node, "cat /data/part/rows; stat -c '%u:%g %a' /data") == "saved\n7:8 750"
     node.orch("volume", "import", "--force", DATA, str(node.folder / "later.tar"), limit_s=90)
     assert all(forms(node).values())

@@ -81,15 +81,28 @@ def test_a_move_a_failover_and_a_drain_lose_nothing(cluster: Playground) -> None
     """Each time, the old node becomes the standby, and its stale copy goes."""
     db = Database(cluster)
     old, new = db.node, db.standby
-    assert f"Its standby is now on {old}" in db.orch("volume", "move", db.volume, new).stderr
+    assert f"Its standby is now on {old}" in db.orch("volume", "move", "--yes", db.volume, new).stderr
     assert db.rows(new) == ["first", "stop"]
     assert standby_of(cluster, db.volume)[0] == old
     wait_for(lambda: not db.directory(old).parent.exists(), "the old copy to go", LIMIT_S)
-    assert "Nothing is lost" in db.orch("volume", "failover", db.volume).stdout
+    assert "Nothing is lost" in db.orch("volume", "failover", "--yes", db.volume).stdout
     assert db.rows(old) == ["first", "stop", "stop"]
     db.orch("node", "drain", "--move-volumes", "--force", old)
     db.orch("node", "activate", old)
     assert db.rows(new) == ["first", "stop", "stop", "stop"]
+
+
+def test_a_failover_from_a_dead_disk_uses_the_snapshot(cluster: Playground) -> None:
+    """The node still answers. The command says what is missing, and never claims that nothing is."""
+    db = Database(cluster)
+    cluster.set_disk(db.node, "dead")
+    try:
+        said = db.orch("volume", "failover", "--yes", db.volume).stdout
+    finally:
+        cluster.set_disk(db.node, "ok")
+    assert "after the snapshot will be missing" in said
+    assert "Nothing is lost" not in said
+    assert db.rows(db.standby) == ["first"]
 
 
 def test_a_move_outlasts_the_leader(cluster: Playground) -> None:
@@ -97,7 +110,7 @@ def test_a_move_outlasts_the_leader(cluster: Playground) -> None:
     db = Database(cluster)
     busy = db.place()[1] / "tmp/busy"
     busy.touch()
-    command, leader = db.start("volume", "move", db.volume, db.standby)
+    command, leader = db.start("volume", "move", "--yes", db.volume, db.standby)
     with command:
         wait_for(busy.with_name("stopping").exists, "the stop", LIMIT_S)
         cluster.kill("manager", leader)
@@ -127,7 +140,7 @@ def test_a_failover_can_be_repeated_after_the_leader_has_died(cluster: Playgroun
 
 @pytest.mark.parametrize("kills_leader", [False, True])
 def test_a_shutdown_sends_a_last_snapshot(cluster: Playground, *, kills_leader: bool) -> None:
-    """A failover then needs no confirmation."""
+    """A failover then loses nothing, and asks only because of the other volume."""
     db = Database(cluster)
     busy = db.place()[1] / "tmp/busy"
     busy.touch()
@@ -138,7 +151,10 @@ def test_a_shutdown_sends_a_last_snapshot(cluster: Playground, *, kills_leader: 
         cluster.kill("manager", cluster.leader())
     busy.unlink()
     wait_for(lambda: not daemon.is_alive(), "the shutdown", 2 * LIMIT_S)
-    assert "sent it after it had stopped its tasks. Nothing is lost" in db.orch("volume", "failover", db.volume).stdout
+    refused = db.orch("volume", "failover", db.volume, ok=False)
+    assert "sent it after it had stopped its tasks. Nothing is lost" in refused.stdout
+    assert f"also fails over {db.stack}_wal" in refused.stderr
+    db.orch("volume", "failover", "--yes", db.volume)
     assert db.rows(db.standby) == ["first", "stop"]
     cluster.power_off(db.node)
 
@@ -147,7 +163,7 @@ def test_a_leader_that_shuts_down_moves_a_volume_with_failover(cluster: Playgrou
     """No command is needed, and no copy diverges."""
     db = Database(cluster, role="manager", policy=", failover: {max_loss: 5m}")
     leader = cluster.node_layout(cluster.leader())
-    db.orch("volume", "move", db.volume, leader.hostname)
+    db.orch("volume", "move", "--yes", db.volume, leader.hostname)
     standby = wait_for_standby(cluster, db.volume, LIMIT_S)
     before = db.rows(leader.hostname)
     db.manager = leader.number % 3 + 1

@@ -95,7 +95,7 @@ def test_a_drained_standby_is_replaced(shop: Playground) -> None:
 def test_the_way_back(shop: Playground) -> None:
     """After a move, the snapshots flow in the other direction."""
     old = home(shop)
-    shop.orch("volume", "move", "shop_data", wait_for_standby(shop, "shop_data"))
+    shop.orch("volume", "move", "--yes", "shop_data", wait_for_standby(shop, "shop_data"))
     (data(shop) / "file").write_bytes(b"moved")
     assert on_standby(shop, "file") == b"moved"
     assert standby_of(shop, "shop_data")[0] == old
