@@ -267,6 +267,7 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
             if current(world).node_id == source.node_id:
                 steps += 1
                 if steps == at and victim == "leader":
+                    task.cancel()  # The call ends with the manager that serves it.
                     elections.append(asyncio.create_task(ops.ChangeLeader().run(world)))
                     await asyncio.sleep(1)
                 elif steps == at:
@@ -278,8 +279,8 @@ def test_an_interruption_leaves_the_data_where_it_was(victim: str, *, is_move: b
         task = asyncio.create_task(world.transfer(failover(force=True)))
         await asyncio.wait([task])
         world.relays.before_step = lambda: asyncio.sleep(0)
-        has_failed = task.exception() is not None
-        with suppress(OrchError):
+        has_failed = task.cancelled() or task.exception() is not None
+        with suppress(OrchError, asyncio.CancelledError):
             task.result()
         await asyncio.gather(*elections)
         source.connected = target.connected = True

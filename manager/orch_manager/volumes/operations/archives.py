@@ -85,7 +85,7 @@ async def plan_import(planner: Planner) -> Plan:
     if not source and not target:
         suitable = await planner.read(planning.suitable_targets, what, [name], lost)
         if lost:
-            suitable = await planner.read(planning.beside_companions, [name], lost, suitable)
+            suitable = await planner.read(planning.targets_with_other_volumes, [name], lost, suitable)
         own = current_call().caller.forwarded_by or planner.leader.node_id
         target = own if own in suitable else suitable[0]
     plan = Plan(what, (name,), source or target, target or source, kind=Operation.KIND_IMPORT)

@@ -218,7 +218,7 @@ class Conversions:
                 await asyncio.sleep(_POLL_S)
 
     async def _convert_due(self) -> bool:
-        """Returns whether any copy may become due without a change to a volume."""
+        """Converts the copies that are due. Returns whether there is work left that no change in the store signals."""
         store, clock = self._store, self._leader.registry.clock
         pending, settled = await store.read_in_thread("", partial(_survey, store))
         self._retries = {copy.id: self._retries[copy.id] for copy in pending if copy.id in self._retries}

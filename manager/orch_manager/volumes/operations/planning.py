@@ -130,7 +130,7 @@ def stopped_services(reader: StoreReader, plan: Plan) -> list[str]:
 
 
 def starting_tasks(reader: StoreReader, volumes: Collection[str], node_id: str) -> list[Task]:
-    """Returns the mounting tasks that should run now but do not yet, on a node or on none."""
+    """Returns the tasks that mount the volumes and are due to start, on the given node or without a node yet."""
     tasks = _tasks_with_mounts(reader)
     due = (task for task in tasks if task.desired_state == task_states.RUNNING and task.node_id in ("", node_id))
     return [task for task in due if task.status.state < task_states.RUNNING and _mounts_any(task, volumes)]
@@ -148,7 +148,7 @@ def _tasks_with_mounts(reader: StoreReader) -> Iterator[Task]:
 
 
 def rejected_tasks(reader: StoreReader, volumes: Collection[str], node_id: str, now_ms: int) -> list[Task]:
-    """Returns the mounting tasks that a node has rejected, as it does for missing data, and that wait for a retry."""
+    """Returns the tasks that mount the volumes and wait for a retry after a node has rejected them for missing data."""
     rejected = (task for task in reader.find(Task, node_id=node_id) if task.status.state == task_states.REJECTED)
     return [task for task in rejected if task_states.is_delayed(task, now_ms) and _mounts_any(task, volumes)]
 
@@ -237,12 +237,14 @@ def volumes_to_move(reader: StoreReader, volume: str, node_id: str) -> tuple[str
 
 
 def other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[str]:
-    """Returns what the tasks that need a node's copies, and their pods, mount besides."""
+    """Returns the further volumes that are mounted by the tasks that need a node's copies, or by their pods."""
     needed = {name for task in dependents(reader, volumes, node_id) for name in local_volumes(task)}
     return sorted(needed.difference(volumes))
 
 
-def beside_companions(reader: StoreReader, volumes: Sequence[str], source: str, targets: list[str]) -> list[str]:
+def targets_with_other_volumes(
+    reader: StoreReader, volumes: Sequence[str], source: str, targets: list[str]
+) -> list[str]:
     """Narrows the targets for a lost node's volumes to those that already have another volume of their tasks."""
     needed = other_volumes(reader, volumes, source)
     data_nodes = {copy.node_id for name in needed for copy in current_copies(reader, name)}
@@ -267,7 +269,7 @@ def movable_volumes(reader: StoreReader, node_id: str) -> list[str]:
 
 
 def kept_name(reader: StoreReader, volume: str, now_ms: int) -> str:
-    """Returns a name for the data that a restore replaces. It has the volume's owner, which its name may not show."""
+    """Returns a name for the data that a restore replaces, with a prefix if that is needed to keep its owner."""
     owner = owner_by_name(reader, Volume, volume)
     name = name_before_restore(volume, now_ms)
     return name if owner_by_name(reader, Volume, name) == owner else f"{owner or _NO_TEAM}.{name}"
@@ -329,12 +331,12 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
 
 
 def _without_containers(tasks: Iterable[Task]) -> list[Task]:
-    """Leaves out standalone containers. One that somebody has left behind must not cost a database its standby."""
+    """Leaves out standalone containers, so that a forgotten container does not keep a volume from having a standby."""
     return [task for task in tasks if not is_standalone(task)]
 
 
 def _suits_stable(reader: StoreReader, tasks: Iterable[Task], node_id: str) -> bool:
-    """Returns whether a node is eligible for some tasks if unfinished releases leave them their earlier placement."""
+    """Returns whether a node is eligible for some tasks under the placement of their services' stable revisions."""
     stable = _with_stable_placement(reader, tasks)
     return bool(stable) and not _obstacle(_with_requirements(stable), _node_infos(reader, [node_id])[0])
 
@@ -363,7 +365,7 @@ def suitable_targets(
     for_standby: bool = False,
     needs_room: bool = True,
 ) -> list[str]:
-    """Returns the nodes that could take a node's copies and their tasks, that of their standby or the least busy first.
+    """Returns the nodes that could take a node's copies and their tasks: the standby's node, then the least busy.
 
     Without a source, the tasks are those of the services that mount the volumes. `avoided` has the IDs of nodes that
     are about to be drained. A node is suitable `for_standby` even if it has a copy that must be kept. Without
@@ -429,7 +431,7 @@ def _meets_constraints(node: Node, tasks: Iterable[Task]) -> bool:
 
 
 def check_default_target(reader: StoreReader, plan: Plan) -> None:
-    """Checks the node of an import whose user named none. A compromised worker can claim to have a copy.
+    """Checks that a copy's node may get new data by default, because a compromised worker can claim to have a copy.
 
     Raises:
         FailedPrecondition: its copy is unconfirmed or not on record, or the constraints of all services that mount
@@ -464,14 +466,17 @@ def check_chosen_target(reader: StoreReader, plan: Plan) -> None:
 
 
 def _gains_by_move(reader: StoreReader, volume: str, node_id: str) -> bool:
-    """Returns whether a move could bring an unconfirmed copy into backups, or to tasks that its node cannot have."""
+    """Returns whether a move would make an unconfirmed copy trusted.
+
+    A compromised worker could then get its data into backups, or to tasks that may not run on that worker.
+    """
     if not (copy_on(reader, volume, node_id) or VolumeCopy()).is_unconfirmed:
         return False
     return is_volume_protected(reader, volume) or bool(_excluding_service(reader, [volume], node_id))
 
 
 def _excluding_service(reader: StoreReader, volumes: Collection[str], node_id: str) -> str:
-    """Returns a service that mounts the volumes if the constraints of all exclude a node, or an empty string."""
+    """Returns the name of a service that mounts the volumes if no such service may run on a node, or else ""."""
     revisions = [task for tasks in _revisions_per_volume(reader, volumes) for task in tasks]
     return revisions[0].service_name if _all_exclude(revisions, reader.get(Node, node_id) or Node()) else ""
 
@@ -526,7 +531,7 @@ def _with_requirements(tasks: Iterable[Task]) -> list[tuple[Task, Requirements]]
 def _obstacle(
     tasks: Sequence[tuple[Task, Requirements]], info: NodeInfo, *, needs_room: bool = True
 ) -> tuple[str, str] | None:
-    """Adds tasks to a node. Returns why one cannot run there, and what to do."""
+    """Simulates placing tasks on a node. Returns why one of them cannot run there and what to do, or None."""
     node = info.node.description.hostname
     for task, requirements in tasks:
         for kind, check in FILTERS:

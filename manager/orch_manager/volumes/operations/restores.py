@@ -68,7 +68,7 @@ class _RestoreChoices:
         backups = await self._choose_backups(settings)
         self._check_removals(backups)
         source = "" if request.new_name else await self._source(list(backups), planner.target)
-        volumes = self._volumes_beside(list(backups), source)
+        volumes = self._volumes_still_on(list(backups), source)
         targets = [planner.target] if planner.target else await self._targets(volumes, source)
         common = Plan(
             self._what,
@@ -153,7 +153,7 @@ class _RestoreChoices:
         raise NotFound(self._what, "the target has no backup of it", "`orch backup ls` lists the volumes with backups")
 
     def _check_removals(self, backups: Mapping[str, SavedBackup]) -> None:
-        """Lets the data of a removed volume replace a new one only if the user has chosen its time."""
+        """Refuses to replace a new volume with the backup of a removed one of the same name, unless --at chooses it."""
         for destination, backup in backups.items():
             if not predates_removal(self._store, backup, self._planner.leader.registry.clock.unix_ms()):
                 continue
@@ -171,7 +171,7 @@ class _RestoreChoices:
         return backups
 
     def _owned(self, backups: Sequence[SavedBackup], destination: str) -> list[SavedBackup]:
-        """Returns the backups that may fill a volume. Its name may have belonged to another team before."""
+        """Returns the backups that belong to a volume's owner. Its name may have been another team's before."""
         owner = owner_by_name(self._store, Volume, destination)
         if self._request.new_name and owner == ADMINISTRATORS:
             return list(backups)
@@ -182,12 +182,12 @@ class _RestoreChoices:
     async def _source(self, volumes: Sequence[str], target: str) -> str:
         """Returns the node whose copies are replaced, which may be down or removed. Empty if there are no copies."""
         for name in volumes:
-            if data_nodes := _places(self._store, name) or await self._planner.nodes_with_data(name):
+            if data_nodes := _data_nodes(self._store, name) or await self._planner.nodes_with_data(name):
                 return target if target in data_nodes else self._planner.only_node(data_nodes, "--node")
         return ""
 
-    def _volumes_beside(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
-        """Leaves out the volumes that have gone to another node since the backup. Other tasks mount them by now."""
+    def _volumes_still_on(self, volumes: Sequence[str], source: str) -> tuple[str, ...]:
+        """Leaves out the volumes that have moved to another node since the backup, where other tasks now use them."""
         beside = []
         for name in volumes:
             places = [copy.node_id for copy in copies_of(self._store, name) if copy.state == CURRENT]
@@ -210,7 +210,7 @@ class _RestoreChoices:
             # The constraints of the original's services may keep its data off some workers. A manager has the key
             # anyway.
             suitable.sort(key=lambda node_id: node_id != self._planner.leader.node_id)
-        return await self._planner.read(planning.beside_companions, volumes, source, suitable)
+        return await self._planner.read(planning.targets_with_other_volumes, volumes, source, suitable)
 
     async def _warn_about_source(self, plan: Plan) -> None:
         """Warns of what stays behind on a node that is down or has been removed."""
@@ -220,7 +220,7 @@ class _RestoreChoices:
         if self._store.get(Node, plan.source) is not None:
             self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
         others = await self._planner.read(planning.other_volumes, plan.volumes, plan.source)
-        if awaited := ", ".join(name for name in others if _places(self._store, name) == [plan.source]):
+        if awaited := ", ".join(name for name in others if _data_nodes(self._store, name) == [plan.source]):
             self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to continue")
 
     def _write_calls(
@@ -325,7 +325,7 @@ def _are_saved_together(one: SavedBackup, other: SavedBackup) -> bool:
     return (one.time_unix_ms, one.team, set(one.group)) == (other.time_unix_ms, other.team, set(other.group))
 
 
-def _places(reader: StoreReader, volume: str) -> list[str]:
+def _data_nodes(reader: StoreReader, volume: str) -> list[str]:
     """Returns the nodes that have a volume's data or, if it is lost, one that had it."""
     current = [copy for copy in copies_of(reader, volume) if copy.state == CURRENT]
     return [copy.node_id for copy in current or lost_copies(reader, volume)[:1]]

@@ -30,7 +30,7 @@ _GROUPS_AT_ONCE: Final = 2
 
 
 async def send_last_snapshots(parts: LeaderParts, node_id: str) -> list[str]:
-    """Sends a last snapshot of each group on a node, and moves those with `failover`. Returns what has failed.
+    """Sends a last snapshot of each group on a node, and moves the groups with `failover`. Returns the errors.
 
     Raises:
         OrchError: this manager does not lead, or the node is not shutting down.
