@@ -92,10 +92,11 @@ def test_a_move_a_failover_and_a_drain_lose_nothing(cluster: Playground) -> None
     assert db.rows(new) == ["first", "stop", "stop", "stop"]
 
 
-def test_a_failover_from_a_dead_disk_uses_the_snapshot(cluster: Playground) -> None:
+@pytest.mark.parametrize("fault", ["dead", "read-only"])
+def test_a_failover_from_a_failed_disk_uses_the_snapshot(cluster: Playground, fault: str) -> None:
     """The node still answers. The command says what is missing, and never claims that nothing is."""
     db = Database(cluster)
-    cluster.set_disk(db.node, "dead")
+    cluster.set_disk(db.node, fault)
     try:
         said = db.orch("volume", "failover", "--yes", db.volume).stdout
     finally:
