@@ -50,11 +50,13 @@ NODE_ATTRIBUTES = ("node.", "engine.")
 
 
 def node_problems(node: Node) -> str:
-    """Returns the reasons why a connected node cannot start tasks, separated by commas, or an empty string.
+    """Returns the reasons why a connected node cannot start some or all tasks, separated by commas, or "".
 
     The last report of a disconnected node is ignored.
     """
-    return ", ".join(node.description.problems) if node.status.state == NodeState.NODE_STATE_READY else ""
+    if node.status.state != NodeState.NODE_STATE_READY:
+        return ""
+    return ", ".join(filter(None, (node.description.pool_failure, *node.description.problems)))
 
 
 def node_role(node: Node) -> str:

@@ -811,6 +811,7 @@ class NodeDescription(_message.Message):
     DENIED_PRIVILEGES_FIELD_NUMBER: _builtins.int
     RESOURCE_PRESSURES_FIELD_NUMBER: _builtins.int
     BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
+    POOL_FAILURE_FIELD_NUMBER: _builtins.int
     FIREWALL_PROBLEM_FIELD_NUMBER: _builtins.int
     HOST_FINDINGS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
@@ -828,6 +829,10 @@ class NodeDescription(_message.Message):
     """Why the node cannot serve routes, and what to do about it. Empty if it can."""
     btrfs_problem: _builtins.str
     """Why the node cannot put volumes on btrfs, and what to do about it. Empty if it can."""
+    pool_failure: _builtins.str
+    """How the node's btrfs pool has failed: it is dead, read-only or missing, or it hangs. Empty if it works. While this
+    is set, the node renews no leases.
+    """
     firewall_problem: _builtins.str
     """Unused, but nodes of version 0.2.0 report it, and managers of that version store it."""
     @_builtins.property
@@ -901,12 +906,13 @@ class NodeDescription(_message.Message):
         denied_privileges: _abc.Iterable[_builtins.str] | None = ...,
         resource_pressures: _abc.Iterable[Global___ResourcePressure] | None = ...,
         btrfs_problem: _builtins.str = ...,
+        pool_failure: _builtins.str = ...,
         firewall_problem: _builtins.str = ...,
         host_findings: _abc.Iterable[Global___HostFinding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "policies", b"policies", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "policies", b"policies", "pool_failure", b"pool_failure", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3068,6 +3074,7 @@ class VolumeCopy(_message.Message):
     IS_SUBVOLUME_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
     IS_LEASED_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
     CONVERSION_FAILURE_FIELD_NUMBER: _builtins.int
     IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -3092,6 +3099,10 @@ class VolumeCopy(_message.Message):
     is_leased: _builtins.bool
     """Whether the copy needs a failover lease. If so, its node fences the tasks that mount it unless the leader keeps
     renewing the lease.
+    """
+    lease_ms: _builtins.int
+    """The duration of the longest lease that the node may still hold for this copy, which a new leader must wait out. It
+    is raised before a longer lease is granted, and lowered only after that lease has run out.
     """
     is_unconfirmed: _builtins.bool
     """Whether the only evidence of this copy is that its node has listed it. A compromised node can list any name, so the
@@ -3139,12 +3150,13 @@ class VolumeCopy(_message.Message):
         is_subvolume: _builtins.bool = ...,
         standby: Global___VolumeStandby | None = ...,
         is_leased: _builtins.bool = ...,
+        lease_ms: _builtins.int = ...,
         conversion_failure: _backups_pb2.LastingFailure | None = ...,
         is_unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "lease_ms", b"lease_ms", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -86,15 +86,19 @@ class DispatcherConfig(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEARTBEAT_PERIOD_MS_FIELD_NUMBER: _builtins.int
+    FAILOVER_LEASE_MS_FIELD_NUMBER: _builtins.int
     heartbeat_period_ms: _builtins.int
+    failover_lease_ms: _builtins.int
+    """The duration of the leases of volumes with `failover`, or 0 for the default."""
     def __init__(
         self,
         *,
         heartbeat_period_ms: _builtins.int = ...,
+        failover_lease_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_period_ms", b"heartbeat_period_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failover_lease_ms", b"failover_lease_ms", "heartbeat_period_ms", b"heartbeat_period_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,7 +31,7 @@ from orch_manager.store.schema import KINDS, copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade import rollouts, schema_migration, versions
+from orch_manager.upgrade import leases, rollouts, schema_migration, versions
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.rollouts import update_state
@@ -45,6 +45,8 @@ from orch_proto.objects_pb2 import (
     Service,
     Stack,
     Task,
+    Volume,
+    VolumeCopy,
 )
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, UPDATE_STATE_COMPLETED, UPDATE_STATE_ROLLBACK_COMPLETED
 from orch_raft.storage import bootstrap_cluster
@@ -138,6 +140,16 @@ def test_what_an_earlier_rollback_has_undone_is_marked() -> None:
     rollouts.mark_undone_releases(transaction)
     assert [release.is_undone for release in transaction.all(Stack)[0].history] == [True, False]
     assert transaction.all(Service)[0].previous.phase == ROLLOUT_PHASE_ROLLED_BACK
+
+
+def test_the_leases_of_the_previous_release_are_recorded_with_their_duration() -> None:
+    """A node may hold a lease that it has not confirmed yet, so the policy counts too."""
+    volume = Volume(id="new", spec={"annotations": {"name": "new"}, "standby_ms": 1, "failover": {"max_loss_ms": 1}})
+    copies = [VolumeCopy(id=name, volume=name, is_leased=name == "leased") for name in ("leased", "new", "other")]
+    transaction = Transaction(PendingState(state_of(volume, *copies)), 1)
+    leases.record_old_leases(transaction)
+    recorded = {copy.volume: copy.lease_ms for copy in transaction.all(VolumeCopy)}
+    assert recorded == {"leased": 60_000, "new": 60_000, "other": 0}
 
 
 def test_the_schema_migration_reports_no_events_about_services(tmp_path: Path) -> None:

@@ -138,6 +138,7 @@ class Agent:
             runtime_socket=self._runtime_link.path,
             network_socket=self._network_link.path,
         )
+        self._pool_monitor = PoolMonitor(self._stores.volumes, self._stores.in_use.mounting_tasks)
         context, self._leases = create_task_context(
             membership,
             options,
@@ -150,6 +151,7 @@ class Agent:
             assigned=self._assigned_objects,
             worker=lambda: self._worker,
             report=self._report,
+            check_pool=self._pool_monitor.probe.check,
         )
         self._cdi = context.preparer.cdi
         self._worker: Worker = Worker(context, self._reporter, self._network.sync, self._group)
@@ -169,7 +171,6 @@ class Agent:
         self._usage = UsageRecorder(
             self._runtime, self._worker.controllers, options.state_dir / "usage", self._network.traffic.take_counts
         )
-        self._pool_monitor = PoolMonitor(self._stores.volumes, self._stores.in_use.mounting_tasks)
         self._pressure_monitor = self._create_pressure_monitor()
         self._relay = create_relay(
             context,
@@ -498,6 +499,7 @@ class Agent:
         sources = source_addresses(self._managers.addresses, resolves_names=False)
         description.source_addresses.extend(each for each in sources if each != description.data_path_address)
         description.btrfs_problem = self._pool_monitor.problem
+        description.pool_failure = self._pool_monitor.probe.failure
         description.resource_pressures.extend(self._pressure_monitor.pressures)
         for pressure in description.resource_pressures:
             pressure.blocks_tasks = self._health.is_unusable(pressure.capacity.path)

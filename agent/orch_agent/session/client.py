@@ -10,6 +10,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 import grpc
@@ -315,7 +316,7 @@ class SessionClient:
             group.create_task(self._send_leaving(outgoing))
             group.create_task(self._end_when_outdated())
             if self._leases is not None:
-                group.create_task(self._leases.renew(lambda asked: outgoing.put(dispatcher.AgentMessage(leases=asked))))
+                group.create_task(self._leases.renew(partial(self._send_lease_request, outgoing, silence)))
             if self._traffic is not None:
                 group.create_task(_send_queued(self._traffic, outgoing))
             while True:
@@ -399,6 +400,17 @@ class SessionClient:
                 heartbeat.sequence = sequence
                 heartbeat.firewall_changes = self._firewall_changes()
                 await outgoing.put(dispatcher.AgentMessage(heartbeat=heartbeat))
+
+    async def _send_lease_request(
+        self, outgoing: asyncio.Queue[dispatcher.AgentMessage], silence: asyncio.Timeout, asked: dispatcher.LeaseRequest
+    ) -> None:
+        """Sends a lease request, and arms the `silence` timeout as a heartbeat does.
+
+        The node must find the successor of a silent leader before its leases expire, however rare its heartbeats are.
+        """
+        if silence.when() is None:
+            silence.reschedule(self._timing.answer_deadline_s(asyncio.get_running_loop().time()))
+        await outgoing.put(dispatcher.AgentMessage(leases=asked))
 
     async def _until_heartbeat_due(self, late_counters: asyncio.Task[dispatcher.Heartbeat] | None) -> None:
         """Waits until the next heartbeat is due, or until the counters that missed the last heartbeat are ready."""

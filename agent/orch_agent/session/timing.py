@@ -76,11 +76,15 @@ class SessionTiming:
             self._spread_s = max(self._spread_s, doubled_s)
 
     def heartbeat_sent(self, now_s: float) -> float:
-        """Schedules the next heartbeat, and returns the deadline for the leader's answer to the one just sent.
+        """Schedules the next heartbeat, and returns the deadline for the leader's answer to the one just sent."""
+        self.heartbeat_due_s = now_s + self._period_s
+        return self.answer_deadline_s(now_s)
+
+    def answer_deadline_s(self, now_s: float) -> float:
+        """Returns the deadline for the leader's answer to a heartbeat or a lease request that is sent now.
 
         After that deadline, the agent ends the session and looks for another leader.
         """
-        self.heartbeat_due_s = now_s + self._period_s
         return now_s + _UNANSWERED_PERIODS * min(self._period_s, defaults.HEARTBEAT_PERIOD_MS / 1000) + self._spread_s
 
     def attach_wait_s(self, *, is_connected: bool) -> float:

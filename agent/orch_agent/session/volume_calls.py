@@ -28,7 +28,13 @@ class VolumeCalls:
         self._in_use = in_use
 
     def answer(self, call: calls.NodeCall, result: calls.NodeCallResult) -> None:
-        """Dispatches a call about volumes, and writes the answer into `result`. Blocks on disk I/O."""
+        """Handles a call about volumes, and writes the answer into `result`. Blocks on disk I/O."""
+        try:
+            self._dispatch(call, result)
+        except OSError as error:
+            raise VolumeError(f"cannot access its volumes: {error}", "check its disk; see dmesg there") from error
+
+    def _dispatch(self, call: calls.NodeCall, result: calls.NodeCallResult) -> None:
         match call.WhichOneof("call"):
             case "volume_list":
                 result.volume_list.CopyFrom(self._list(call.volume_list))

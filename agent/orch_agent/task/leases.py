@@ -2,7 +2,8 @@
 
 The tasks that mount a volume with `failover` may send traffic only while the leader keeps renewing the volume's lease.
 The node *marks* such a volume with a file on disk, and *fences* its tasks: a firewall rule in their network namespace
-blocks their packets once the lease expires.
+blocks their packets once the lease expires. While its btrfs pool has failed, the node asks for no renewals, so that
+the volumes fail over (decision 121).
 
 A session has at most one unanswered renewal request, and the next request describes the node's state after that answer.
 So the leader never mistakes an old report of a fence for a current one after it has allowed the node to lift that
@@ -33,6 +34,7 @@ from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_NETWORK, FAILURE_REASON_START
 from orch_support import loggers
+from orch_support.cancellation import TaskGroup
 from orch_support.state_files import remove_file, sync_directory, write_file
 from orch_support.waiting import wait_for_event, wait_until
 
@@ -71,6 +73,7 @@ class NodeLeases:
         controllers: returns the controllers of all tasks.
         named_volumes: returns the volumes that a task mounts.
         adopted: waits until `controllers` includes the tasks from before orchd restarted.
+        check_pool: tests the disk of the node's btrfs pool, and returns whether it works.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class NodeLeases:
         controllers: Callable[[], Iterable[LeasedTask]],
         named_volumes: Callable[[Task], frozenset[str]],
         adopted: Callable[[], Awaitable[object]],
+        check_pool: Callable[[], Awaitable[bool]],
     ) -> None:
         self._marks = marks
         self._saved = saved
@@ -89,13 +93,15 @@ class NodeLeases:
         self._controllers = controllers
         self._named_volumes = named_volumes
         self._adopted = adopted
+        self._check_pool = check_pool
         self._on_disk = {path.name for path in marks.glob("*") if VOLUME_NAME.match(path.name)}
         known = self._read_saved() if self._on_disk else {}
-        #: When each marked volume's lease expires, in milliseconds since boot. A volume that is in `_on_disk` but not
-        #: here is having its fences lifted.
+        #: When each marked volume's lease expires, in milliseconds since boot.
         self._until_ms = {volume: known.get(volume, 0) for volume in self._on_disk}
         #: The volumes whose tasks all have a fence. `fence_before_start` keeps that true for new tasks.
         self._fenced: set[str] = set()
+        #: The volumes that no longer need a lease, but whose fences have yet to be lifted.
+        self._lifting: set[str] = set()
         self._expired: set[str] = set()
         self._interval_s = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 1000
         self._is_restarting = False
@@ -104,7 +110,8 @@ class NodeLeases:
         self._must_ask = asyncio.Event()
         #: Set while the leader's last answer has been applied as far as possible.
         self._settled = asyncio.Event()
-        self._enforced = asyncio.Event()
+        self._must_write = asyncio.Event()
+        self._written = asyncio.Event()
         self._answer: asyncio.Future[LeaseAnswer] | None = None
 
     # ---- the session ---------------------------------------------------------------------------------
@@ -121,6 +128,10 @@ class NodeLeases:
             wait_s = self._interval_s - (boot_time_ms() - sent_ms) / 1000
             await wait_for_event(self._must_ask, wait_s if self._until_ms else None)
             self._must_ask.clear()
+            if not await self._check_pool():
+                await asyncio.sleep(self._interval_s)
+                self._must_ask.set()
+                continue
             await self._settled.wait()
             request = LeaseRequest(marked=self._until_ms, fenced=self._fenced, is_restarting=self._is_restarting)
             self._answer = asyncio.get_running_loop().create_future()
@@ -128,8 +139,8 @@ class NodeLeases:
             await send(request)
             self._accept(await self._answer, sent_ms)
             await self._settled.wait()
-            if set(request.marked) != self._until_ms.keys() or set(request.fenced) != self._fenced:
-                self._must_ask.set()  # The leader is waiting to learn that the marks or fences have changed.
+            if set(request.marked) - self._until_ms.keys():
+                self._must_ask.set()  # The leader is waiting to learn that these fences have been lifted.
 
     def receive(self, answer: LeaseAnswer) -> None:
         """Handles a lease message from the leader: the answer to a renewal request, or a prompt to send a request."""
@@ -151,6 +162,7 @@ class NodeLeases:
         for volume in (*answer.lifted, *unused):
             self._until_ms.pop(volume, None)
             self._fenced.discard(volume)
+            self._lifting.add(volume)
         self._settled.clear()
         self._changed.set()
 
@@ -164,7 +176,7 @@ class NodeLeases:
             self._must_ask.set()
         with suppress(TimeoutError):
             async with asyncio.timeout(defaults.LEASE_PAUSE_WAIT_MS / 1000):
-                await wait_until(lambda: not self._on_disk and not self._until_ms, self._enforced)
+                await wait_until(lambda: not self._on_disk and not self._until_ms, self._written)
         if self._on_disk:
             log.warning("lease.not_handed_back", volumes=sorted(self._on_disk))
 
@@ -177,17 +189,23 @@ class NodeLeases:
         tasks.
         """
         await self._adopted()
+        # These are separate loops, so that a slow disk never delays the renewal of a fence.
+        async with TaskGroup() as group:
+            group.create_task(self._maintain_fences())
+            group.create_task(self._maintain_files())
+
+    async def _maintain_fences(self) -> None:
         while True:
             self._changed.clear()
-            if self._on_disk or self._until_ms:
+            if self._until_ms or self._lifting:
                 await self._enforce()
             if not self._changed.is_set():
                 self._settled.set()
-            self._enforced.set()
+            self._must_write.set()
             # The kernel's timeouts stand still while the host is suspended, so always check again well within a lease.
             left_s = [(until_ms - boot_time_ms()) / 1000 for until_ms in self._until_ms.values()]
             wait_s = min([2 * self._interval_s, *(each for each in left_s if each > 0)])
-            await wait_for_event(self._changed, wait_s if self._on_disk or self._until_ms else None)
+            await wait_for_event(self._changed, wait_s if self._until_ms or self._lifting else None)
 
     async def fence_before_start(self, controller: LeasedTask) -> None:
         """Sets up the fence of a task that is about to start, if the task or its pod mounts a volume with a lease.
@@ -214,27 +232,20 @@ class NodeLeases:
                 raise TaskFailure(f"cannot set up the lease: {error}", FAILURE_REASON_NETWORK) from error
 
     async def _enforce(self) -> None:
-        """Updates the mark files on disk and the fences in the kernel to match the leases in `_until_ms`."""
+        """Updates the fences in the kernel to match the leases in `_until_ms`."""
         async with self._lock:
-            marked = set(self._until_ms)
-            lifted = self._on_disk - marked
+            # A fence without a mark would not be renewed after a restart, so a volume is fenced only once it is marked.
+            marked = self._on_disk & self._until_ms.keys()
+            lifted = set(self._lifting)
             self._log_expiry()
             failed: set[str] = set()
-            try:
-                # A fence without a mark would never be renewed, so the mark is written first and removed last.
-                await asyncio.to_thread(self._write, dict(self._until_ms), marked - self._on_disk)
-                self._on_disk |= marked
-                for main_id, members in self._namespaces_of(marked | lifted).items():
-                    if not await self._try_fence(main_id, members):
-                        failed.update(self._volumes_of(members, marked | lifted))
-                for volume in lifted - failed:
-                    self._on_disk.discard(volume)
-                    await asyncio.to_thread(remove_file, self._marks / volume)
-                    log.info("lease.lifted", volume=volume)
-            except OSError as error:
-                log.warning("lease.mark_failed", why=str(error))
-                return
-            self._fenced |= (marked - failed) & self._until_ms.keys()
+            for main_id, members in self._namespaces_of(marked | lifted).items():
+                if not await self._try_fence(main_id, members):
+                    failed.update(self._volumes_of(members, marked | lifted))
+            self._lifting -= lifted - failed
+            if newly_fenced := ((marked - failed) & self._until_ms.keys()) - self._fenced:
+                self._fenced |= newly_fenced
+                self._must_ask.set()  # The leader is waiting to learn of these fences.
 
     async def _try_fence(self, main_id: str, members: Collection[LeasedTask]) -> bool:
         if any(each.task.spec.container.namespaces.network == "host" for each in members):
@@ -295,17 +306,39 @@ class NodeLeases:
 
     # ---- files ---------------------------------------------------------------------------------------
 
-    def _write(self, until_ms: dict[str, int], new: Collection[str]) -> None:
-        if new:
-            self._marks.mkdir(exist_ok=True)
-            sync_directory(self._marks.parent)
-        for volume in new:
+    async def _maintain_files(self) -> None:
+        while True:
+            await self._must_write.wait()
+            self._must_write.clear()
+            if self._until_ms:
+                # If the write fails, an outdated expiry time only makes a restarted orchd block the traffic early.
+                with suppress(OSError):
+                    saved = msgspec.json.encode(_Saved(boot_id(), self._until_ms))
+                    await asyncio.to_thread(write_file, self._saved, saved, durable=False)
+            try:
+                await self._update_marks()
+            except OSError as error:
+                log.warning("lease.mark_failed", why=str(error))
+            self._written.set()
+
+    async def _update_marks(self) -> None:
+        """Marks the volumes that have got a lease, and removes the marks of those whose fences have been lifted."""
+        if new := self._until_ms.keys() - self._on_disk:
+            await asyncio.to_thread(self._write_marks, new)
+            self._on_disk |= new
+            self._changed.set()
+        unneeded = self._on_disk - self._until_ms.keys() - self._lifting
+        self._on_disk -= unneeded
+        for volume in unneeded:
+            await asyncio.to_thread(remove_file, self._marks / volume)
+            log.info("lease.lifted", volume=volume)
+
+    def _write_marks(self, volumes: Collection[str]) -> None:
+        self._marks.mkdir(exist_ok=True)
+        sync_directory(self._marks.parent)
+        for volume in volumes:
             write_file(self._marks / volume, b"")
             log.info("lease.started", volume=volume)
-        if until_ms:
-            # If the write fails, an outdated expiry time only makes a restarted orchd block the traffic early.
-            with suppress(OSError):
-                write_file(self._saved, msgspec.json.encode(_Saved(boot_id(), until_ms)), durable=False)
 
     def _read_saved(self) -> dict[str, int]:
         try:

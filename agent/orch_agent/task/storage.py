@@ -25,7 +25,10 @@ from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, volumes_by_target
 from orch_model.volumes.anonymous import anonymous_prefix
 from orch_proto import objects_pb2 as objects
+from orch_support import loggers
 from orch_support.cancellation import TaskGroup
+
+log = loggers.get("task")
 
 
 class TaskStorage:
@@ -87,10 +90,14 @@ class TaskStorage:
 
         Does nothing for a standalone container, which keeps its files between runs.
         """
-        if not is_standalone(task):
+        if is_standalone(task):
+            return
+        try:
             self.snapshots.remove(task.id)
             # Keep the volumes that a standalone container has taken over with --volumes-from.
             self._remove_anonymous_volumes(task.id, lambda volume: list(self.containers.mounting_containers(volume)))
+        except OSError as error:  # The disk has failed. `sweep` removes the files when orchd next starts.
+            log.warning("task.files_not_removed", task=task.id, why=str(error))
 
     def retain_containers(self, local: Iterable[objects.Task], group: TaskGroup) -> None:
         """Starts removing the files of standalone containers that no longer have a task on this node.

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
+from orch_agent.volumes.pool_probe import PoolProbe
 from orch_agent.volumes.store import VolumeStore
 from orch_proto import defaults
 from orch_support import loggers
@@ -18,6 +19,8 @@ _log = loggers.get("volumes")
 #: How often the pool's state is checked. It is a multiple of the interval of the node's other checks, so that an idle
 #: node does not wake up more often.
 _INTERVAL_S: Final = 2 * defaults.NODE_CHECK_INTERVAL_MS / 1000
+#: How often a node without leases writes to its pool to test the disk. A node with leases does so for each renewal.
+_PROBE_INTERVAL_S: Final = 5 * _INTERVAL_S
 #: The highest assumed write speed. The free space is checked again before a writer at this speed could fill it.
 _FASTEST_BYTES_PER_S: Final = 8 * 1024 * defaults.MIB
 _SHORTEST_WAIT_S: Final = 0.05
@@ -36,9 +39,10 @@ class PoolMonitor:
         self._mounting_tasks = mounting_tasks
         #: Why the node cannot put volumes on btrfs, or "" if it can. Reported as `NodeDescription.btrfs_problem`.
         self.problem = self._pool.problem()
+        self.probe = PoolProbe(store)
 
     async def run(self, on_change: Callable[[], None]) -> None:
-        """Monitors the pool until it is cancelled, and calls `on_change` whenever `problem` changes."""
+        """Monitors the pool until it is cancelled. Calls `on_change` when `problem` or `probe.failure` changes."""
         loop = asyncio.get_running_loop()
         used = asyncio.Event()
         stop = threading.Event()
@@ -51,10 +55,12 @@ class PoolMonitor:
                 loop.call_soon_threadsafe(used.set)
 
         self._pool.on_use = note_use
+        self.probe.on_change = on_change
         try:
             while True:
                 used.clear()
                 exists, problem = await asyncio.to_thread(self._read)
+                await self.probe.check(max_age_s=_PROBE_INTERVAL_S)
                 if exists and watching is None:
                     watching = own_thread.submit(self._watch, stop)
                 if problem != self.problem:
@@ -62,8 +68,9 @@ class PoolMonitor:
                     on_change()
                 # A node that could have a pool but has none yet needs no periodic check, so it waits for the pool's
                 # first use.
+                needs_checks = exists or problem or self.probe.failure
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(until_tick_s(_INTERVAL_S) if exists or problem else None):
+                    async with asyncio.timeout(until_tick_s(_INTERVAL_S) if needs_checks else None):
                         await used.wait()
         finally:
             stop.set()
@@ -82,6 +89,10 @@ class PoolMonitor:
             try:
                 wait_s = self.check()
                 has_failed = False
+            except OSError as error:
+                if not has_failed:
+                    _log.warning("pool.check_failed", why=str(error))
+                wait_s, has_failed = _LONGEST_WAIT_S, True
             except Exception as error:  # The loop must survive any error, or the pool would fill up.
                 if not has_failed:
                     _log.exception("pool.check_failed", error)

@@ -66,6 +66,7 @@ DEADLINE: Final = DURATION._replace(least=1)
 HEARTBEAT_PERIOD: Final = Number(
     defaults.HEARTBEAT_PERIOD_MIN_MS, defaults.HEARTBEAT_PERIOD_MAX_MS, as_duration, special=(0,)
 )
+FAILOVER_LEASE: Final = Number(defaults.LEASE_MS, defaults.LEASE_MAX_MS, as_duration, special=(0,))
 CERTIFICATE_LIFETIME: Final = Number(
     defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS, defaults.ROOT_CERTIFICATE_LIFETIME_MS, as_duration, special=(0,)
 )

@@ -89,7 +89,7 @@ def _without_leader(snapshot: Snapshot, volume: str, no_leader_key: str) -> Clus
         Severity.CRITICAL,
         "volume",
         volume,
-        f"has failover, so the tasks that mount it stop answering after {defaults.LEASE_MS // 1000} s without a leader",
+        "has failover, so the tasks that mount it stop answering when its lease expires",
         "only a leader with a quorum renews its lease",
         "Restore the quorum. They then answer again without a restart.",
         "orch --stale cluster info",

@@ -171,6 +171,11 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
             f"Check its power, its network and orchd. If it is gone for good, run {removal}, "
             "which says what to do about its data."
         )
+    elif node.description.pool_failure:
+        summary = "has a failed disk"
+        cause = node.description.pool_failure
+        advice = "See dmesg on that host, then mount, repair or replace the disk. Volumes with a standby can fail over."
+        command = "orch volume ls"
     elif is_lost_manager:
         summary, cause, advice, command = _lost_manager(snapshot, node)
     elif node.status.restored:

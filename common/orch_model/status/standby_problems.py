@@ -13,7 +13,6 @@ from typing import NamedTuple
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import confirm_command, unconfirmed_reason
-from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeProtection
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 
@@ -63,10 +62,7 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
         return OutageAdvice(f"{bring_back} Or bring {standby} back, which has the standby.", "orch node ls")
     is_leased = any(each.copy.is_leased for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
     if is_leased and all(each.volume != volume for each in snapshot.info.failover_troubles):
-        delay_s = (defaults.LEASE_MS + defaults.LEASE_MARGIN_MS) // 1000
-        text = (
-            f"Wait. The volume fails over automatically {delay_s} s after {node} fell silent, unless that node returns."
-        )
+        text = f"Wait. The volume fails over automatically when its lease has expired, unless {node} returns."
         return OutageAdvice(text, "orch volume ls")
     failover = f"orch volume failover {quote(volume)}"
     text = f"{bring_back} Or continue from the standby with `{failover}`, which says what would be lost."

@@ -37,4 +37,7 @@ def pool_problem(node: Node) -> str:
     """Returns why a node cannot put volumes on btrfs and what to do about it, or an empty string."""
     if not node.description.engine.protocol_version:
         return "it has never connected; check that orchd is running on it"
+    # A pool that is merely missing has more specific advice in `btrfs_problem`.
+    if node.description.pool_failure and not node.description.btrfs_problem:
+        return f"{node.description.pool_failure}; check its disk"
     return node.description.btrfs_problem

@@ -18,13 +18,12 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.backups import volumes_by_record
 from orch_manager.state.volumes.copies import CURRENT, copies_of, current_copies, node_name, volume_sources
-from orch_manager.state.volumes.protection import policies_of
+from orch_manager.state.volumes.protection import configured_lease_ms, policies_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.volumes.policies import record_name, slot_patterns
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
-from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Volume, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, VolumeSpec
 from orch_support.text import first_few
@@ -40,7 +39,7 @@ _PRICE: Final = (
 )
 _LEASE: Final = (
     "with failover, the tasks that mount {} stop answering when their node has not reached "
-    f"a quorum of the managers for {defaults.LEASE_MS // 1000} s"
+    "a quorum of the managers for {lease_s} s"
 )
 _NO_STANDBY: Final = "{} will no longer have a standby"
 _COPY_NOTICE: Final = (
@@ -91,7 +90,9 @@ def policy_warnings(reader: StoreReader, written: Sequence[StoreObject]) -> list
         obstacles += list(filter(None, reasons))[:_NAMED]
         if is_on_btrfs(new):
             obstacles += _node_warnings(after, name, new, copies, _allowed_nodes(after, name, excluded_by))
-    return [text.format(f"volume {', '.join(names)}") for text, names in effects.items() if names] + obstacles
+    lease_s = configured_lease_ms(reader) // 1000
+    warnings = [text.format(f"volume {', '.join(names)}", lease_s=lease_s) for text, names in effects.items() if names]
+    return warnings + obstacles
 
 
 def _sources(service: Service) -> set[str]:

@@ -51,7 +51,7 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
         accepted.ClearField("data_path_address")
     accepted.problems[:] = _printable(reported.problems)
     accepted.device_problems[:] = _printable(reported.device_problems)
-    (accepted.btrfs_problem,) = _printable([reported.btrfs_problem])
+    accepted.btrfs_problem, accepted.pool_failure = _printable([reported.btrfs_problem, reported.pool_failure])
     for finding in accepted.host_findings:
         finding.subject, finding.why, finding.advice = _printable([finding.subject, finding.why, finding.advice])
     for pressure in accepted.resource_pressures:

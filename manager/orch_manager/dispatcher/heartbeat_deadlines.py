@@ -130,6 +130,11 @@ class Liveness:
             self._heard_s[node_id] = now_s
             self._set(node_id, due_s)
 
+    def expire(self, node_id: str, now_s: float) -> None:
+        """Makes a node that has a heartbeat deadline overdue now."""
+        if node_id in self._due_s:
+            self._set(node_id, now_s)
+
     def try_again(self, node_id: str, now_s: float) -> None:
         """Gives an overdue node a new, short deadline, so that a failed attempt to mark it down is retried."""
         self._set(node_id, self._due_s.get(node_id, now_s + self.configured_ms / 1000))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
@@ -21,7 +21,7 @@ from orch_manager.clock import Clock
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.copies import CURRENT, copy_on, is_usable, known_state, node_name
-from orch_manager.state.volumes.protection import has_enough_managers, policies_of
+from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers, policies_of
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
@@ -47,10 +47,17 @@ def has_failover(reader: StoreReader, copy: VolumeCopy) -> bool:
 def _nodes_with_fences(reader: StoreReader) -> set[str]:
     """Returns the IDs of the nodes that are up and may fence tasks, because they have a leased or `failover` volume.
 
-    The result comes from the store, since the nodes may have no session yet just after an election.
+    The result comes from the store, since the nodes may have no session yet just after an election. A node whose
+    pool has failed is left out, because it keeps its fences and sends no lease requests.
     """
     copies = (copy for copy in reader.all(VolumeCopy) if copy.is_leased or has_failover(reader, copy))
-    return {copy.node_id for copy in copies if node_is_up(reader.get(Node, copy.node_id))}
+    nodes = (reader.get(Node, copy.node_id) or Node() for copy in copies)
+    return {node.id for node in nodes if node_is_up(node) and not node.description.pool_failure}
+
+
+def _longest_lease_ms(copy: VolumeCopy) -> int:
+    """Returns the longest lease that a copy's record allows. The default is the shortest, so it is always allowed."""
+    return max(copy.lease_ms, defaults.LEASE_MS)
 
 
 class Leases:
@@ -68,8 +75,8 @@ class Leases:
         #: that time.
         self._term: int | None = None
         self._elected_s = math.inf
-        #: When each lease was last renewed, by node ID and then by volume.
-        self._renewed_s: dict[str, dict[str, float]] = {}
+        #: When the leases that this leader has granted expire at the latest, by node ID and then by volume.
+        self._expiry_s: dict[str, dict[str, float]] = {}
         #: The volumes whose leases are not renewed because a failover is under way.
         self._stopped: Counter[str] = Counter()
         self._pauses = 0
@@ -77,11 +84,13 @@ class Leases:
         #: The IDs of the nodes that have not yet confirmed lifting their fences for a pause of the leases.
         self._unlifted: set[str] = set()
         self._lifted = asyncio.Event()
+        #: Called with the ID of a node whose lease has been ended for a failover.
+        self.on_end: Callable[[str], None] = lambda _node_id: None
 
     def start_term(self) -> None:
         """Resets the lease state when this manager is elected, and records the term and the time of the election."""
         self._term, self._elected_s = self._store.term, self._clock.monotonic_s()
-        self._renewed_s.clear()
+        self._expiry_s.clear()
         self._paused_until_s = 0.0
 
     def end_term(self) -> None:
@@ -182,7 +191,7 @@ class Leases:
             await asyncio.sleep(_RETRY_S)
         # Nothing is awaited from here on, so a concurrent `end` either prevents this renewal or sees its time.
         wanted = self._wanted(self._store, node_id, eligible)
-        answer = LeaseAnswer(duration_ms=defaults.LEASE_MS)
+        answer = LeaseAnswer(duration_ms=configured_lease_ms(self._store))
         # Limit the new leases: the node lists all its marked volumes in each request, and an oversized request would
         # end its session.
         room = defaults.FOUND_VOLUME_COPIES - len(request.marked)
@@ -192,21 +201,33 @@ class Leases:
             may_go = volume in unleased and volume not in wanted
             if volume in self._stopped or copy.lock.is_failover:
                 continue
-            if known_state(copy) == CURRENT:
-                (answer.lifted if may_go else answer.renewed).append(volume)
+            if known_state(copy) == CURRENT and may_go:
+                answer.lifted.append(volume)
+            elif known_state(copy) == CURRENT:
+                answer.renewed.append(volume)
+                # A longer setting takes effect only once it is on record, where the next leader finds it.
+                answer.duration_ms = min(answer.duration_ms, _longest_lease_ms(copy))
             elif may_go:
                 answer.replaced.append(volume)
-        # A renewal time is kept for as long as the node has a copy of the volume, even a replaced copy, since its lease
-        # may still matter.
-        now_s = self._clock.monotonic_s()
-        earlier = self._renewed_s.pop(node_id, {})
-        renewed = {volume: at_s for volume, at_s in earlier.items() if copy_on(self._store, volume, node_id)}
-        if renewed := renewed | dict.fromkeys(answer.renewed, now_s):
-            self._renewed_s[node_id] = renewed
+        self._note_expiry(node_id, answer)
         if not answer.renewed and not answer.lifted:
             self._unlifted.discard(node_id)
             self._lifted.set()
         return answer
+
+    def _note_expiry(self, node_id: str, answer: LeaseAnswer) -> None:
+        """Remembers when the leases in an answer expire, and forgets the volumes that the node no longer has.
+
+        The time is kept even for a replaced copy, since its lease may still matter.
+        """
+        earlier = self._expiry_s.pop(node_id, {})
+        expiry_s = {volume: at_s for volume, at_s in earlier.items() if copy_on(self._store, volume, node_id)}
+        until_s = self._clock.monotonic_s() + answer.duration_ms / 1000
+        for volume in answer.renewed:
+            # If this answer is lost, the node keeps its earlier lease, which may be longer.
+            expiry_s[volume] = max(until_s, expiry_s.get(volume, until_s))
+        if expiry_s:
+            self._expiry_s[node_id] = expiry_s
 
     async def _confirm_leadership(self) -> bool:
         """Returns whether a quorum confirms that this manager is still the leader, in the same term.
@@ -221,7 +242,7 @@ class Leases:
         return self._still_leads(term)  # a read barrier also succeeds on a follower
 
     async def _record(self, session: AgentSession, request: LeaseRequest, eligible: set[str]) -> set[str]:
-        """Stores `is_leased` for a node's volume copies, according to the fences that the node reports.
+        """Stores `is_leased` and `lease_ms` for a node's volume copies, given the fences that the node reports.
 
         Returns the volumes that the node has marked for fencing, but whose fences are now safe to lift, because no
         leader can rely on them. If the write fails, the error is logged and the result is empty.
@@ -254,23 +275,33 @@ class Leases:
     ) -> tuple[list[VolumeCopy], set[str]]:
         wanted = self._wanted(reader, node_id, eligible)
         leased = wanted.intersection(request.fenced)
+        setting_ms = configured_lease_ms(reader)
         edits = []
         for stored in reader.find(VolumeCopy, node_id=node_id):
-            if stored.is_leased != (stored.volume in leased) and stored.volume not in self._stopped:
-                edits.append(copy_of(stored))
-                edits[-1].is_leased = stored.volume in leased
+            is_leased = stored.volume in leased
+            lease_ms = self._lease_to_record_ms(stored, setting_ms) if stored.volume in wanted else stored.lease_ms
+            if (stored.is_leased, stored.lease_ms) != (is_leased, lease_ms) and stored.volume not in self._stopped:
+                edited = copy_of(stored)
+                edited.is_leased, edited.lease_ms = is_leased, lease_ms
+                edits.append(edited)
         return edits, set(request.marked) - wanted - self._stopped.keys()
+
+    def _lease_to_record_ms(self, copy: VolumeCopy, setting_ms: int) -> int:
+        """Returns a copy's new `lease_ms`: the cluster's setting, unless the node may still hold a longer lease."""
+        now_s = self._clock.monotonic_s()
+        may_hold_longer = self._inherited_expiry_s(copy) > now_s or self.ends_s(copy) > now_s + setting_ms / 1000
+        return max(copy.lease_ms, setting_ms) if may_hold_longer else setting_ms
 
     # ---- the end of a lease --------------------------------------------------------------------------
 
     def ends_s(self, copy: VolumeCopy) -> float:
-        """Returns the latest time at which a leased volume copy's lease can expire, on the monotonic clock.
+        """Returns the latest time at which a leased volume copy's lease can expire, on the monotonic clock."""
+        own_s = self._expiry_s.get(copy.node_id, {}).get(copy.volume, -math.inf)
+        return max(own_s, self._inherited_expiry_s(copy))
 
-        The lease counts from the last renewal, or from the election if that is later, since the previous leader may
-        have renewed it until then.
-        """
-        renewed_s = self._renewed_s.get(copy.node_id, {}).get(copy.volume, -math.inf)
-        return max(renewed_s, self._elected_s) + defaults.LEASE_MS / 1000
+    def _inherited_expiry_s(self, copy: VolumeCopy) -> float:
+        """Returns when a lease from the previous leader expires, which may have renewed it until the election."""
+        return self._elected_s + _longest_lease_ms(copy) / 1000
 
     def wait_s(self, copies: Iterable[VolumeCopy]) -> float:
         """Returns the seconds until the leases of all these copies have expired and a safety margin has passed.
@@ -301,6 +332,8 @@ class Leases:
                 raise Unavailable(
                     f"cannot end the lease of {', '.join(volumes)}", "the leader has changed", "try again"
                 )
+            for node_id in {copy.node_id for copy in copies}:
+                self.on_end(node_id)
             yield
         finally:
             self._stopped -= Counter(volumes)
@@ -337,7 +370,7 @@ class Leases:
         members = [MemberStatus(each.raft_id, votes=True, reachable=answers) for each, answers in voters.items()]
         is_counted = any(each.node_id == node_id and answers for each, answers in voters.items())
         if is_counted and not self._store.datastore.quorum.failure_tolerance(members):
-            self._paused_until_s = self._clock.monotonic_s() + defaults.LEASE_MS / 1000
+            self._paused_until_s = self._clock.monotonic_s() + configured_lease_ms(self._store) / 1000
             await self._lift_all(but=node_id)
 
     async def _lift_all(self, *, but: str = "") -> list[str]:

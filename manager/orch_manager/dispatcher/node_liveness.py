@@ -86,6 +86,7 @@ class SessionRegistry:
         self.traffic = TrafficTable(store, clock)
         self.sessions: dict[str, AgentSession] = {}
         self.leases = Leases(store, clock, self.sessions)
+        self.leases.on_end = self._expire_if_silent
         self.distributor = Distributor(
             store, clock, self.sessions, partial(self.reconcile_errors.tolerate, "dispatcher")
         )
@@ -404,6 +405,16 @@ class SessionRegistry:
         if count != session.firewall_changes and self.network_listener is not None:
             session.firewall_changes = count
             self.network_listener.firewall_changed(session.node_id)
+
+    def _expire_if_silent(self, node_id: str) -> None:
+        """Has a node marked down now if it was silent for a whole lease, so that its failover need not wait for that.
+
+        The node's own deadline is later after an election, or with a long heartbeat period.
+        """
+        now_s = self.clock.monotonic_s()
+        if self.liveness.silence_s(node_id, now_s) >= defaults.LEASE_MS / 1000:
+            self.liveness.expire(node_id, now_s)
+            self._deadline_changed()
 
     def _deadline_changed(self) -> None:
         if self.liveness.check_at_s < self._liveness_check_s:

@@ -39,6 +39,7 @@ def without_tunables(spec: ClusterSpec) -> ClusterSpec:
     stripped.ClearField("annotations")
     stripped.ClearField("ca")
     stripped.dispatcher.ClearField("heartbeat_period_ms")
+    stripped.dispatcher.ClearField("failover_lease_ms")
     stripped.orchestration.ClearField("task_history_limit")
     stripped.network.ClearField("data_path_port")
     stripped.ClearField("ingress")

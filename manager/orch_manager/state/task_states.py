@@ -84,6 +84,14 @@ def is_stopped(task: Task) -> bool:
     return is_terminal(task) or task.status.state < ASSIGNED
 
 
+def is_on_failed_pool(task: Task, node: Node | None) -> bool:
+    """Returns whether a task mounts a volume in its node's btrfs pool, and that pool has failed.
+
+    Such a task may be unable to stop, because not even SIGKILL ends a process that waits for a hanging disk.
+    """
+    return node is not None and bool(node.description.pool_failure) and bool(task.status.subvolumes)
+
+
 def has_failed(task: Task) -> bool:
     """Returns whether the task failed or was rejected."""
     return task.status.state in (FAILED, REJECTED)

@@ -20,6 +20,7 @@ from orch_consensus.datastore import Member, Role, Suffrage
 from orch_consensus.errors import MembershipError, ProposalError, StateUnsupported
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.store.store import Store
+from orch_manager.upgrade.leases import OLD_LEASE_MS
 from orch_manager.upgrade.schema_migration import migrate_schema
 from orch_manager.upgrade.versions import has_old_form, schema_service_name
 from orch_model.compatibility import PREVIOUS_RELEASE
@@ -31,8 +32,8 @@ from orch_support import loggers
 _log = loggers.get("upgrade")
 _PROBE_TIMEOUT_S: Final = defaults.MANAGER_PROBE_TIMEOUT_MS / 1000
 #: How long old managers get to take over the leadership. No volume lease is renewed meanwhile, so this is a small
-#: fraction of a lease.
-_TRANSFER_LIMIT_S: Final = defaults.LEASE_MS / 1000 / 6
+#: fraction of the leases that they have granted.
+_TRANSFER_LIMIT_S: Final = OLD_LEASE_MS / 1000 / 6
 _RETRY_S: Final = 0.2
 _RETRY_AFTER_FAILURE_S: Final = 2.0
 

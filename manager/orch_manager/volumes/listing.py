@@ -33,6 +33,8 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_owned else 0
     volume.standby_ms = policies_of(reader, volume.name).standby_ms if volume.state in (CURRENT, LOST) else 0
     volume.is_leased = copy.is_leased and copy.state == CURRENT
+    if copy.is_subvolume and (node := reader.get(Node, node_id)) and node.description.pool_failure:
+        volume.damage = node.description.pool_failure
     is_sent = has_standby(reader, copy)
     volume.standby_node = node_name(reader, copy.standby.node_id) if is_sent else ""
     volume.standby_unix_ms = copy.standby.taken_at_unix_ms if is_sent else 0

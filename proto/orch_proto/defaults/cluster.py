@@ -592,17 +592,31 @@ SNAPSHOT_DELETION_MS: Final = _group.add(
 
 _group = SettingGroup("Automatic failover")
 LEASE_MS: Final = _group.add(
-    "duration of a volume's lease", 60_000, "ms", "default", "outlasts an election and a slow reconnect"
+    "duration of a volume's lease",
+    24_000,
+    "ms",
+    "default",
+    "twice the time that a node needs to find the successor of a silent leader; also the shortest lease",
+)
+LEASE_MAX_MS: Final = _group.add(
+    "longest lease of a volume", 600_000, "ms", "limit", "the margin covers its clock drift"
 )
 LEASE_MARGIN_MS: Final = _group.add(
     "wait between the end of a lease and a failover",
-    15_000,
+    3_000,
     "ms",
     "default",
     "allows for clock drift and for packets in flight",
 )
 LEASE_RENEWALS: Final = _group.add(
     "renewals during one lease", 12, "count", "default", "independent of the heartbeat period"
+)
+POOL_HANG_MS: Final = _group.add(
+    "time for a write after which a btrfs pool counts as failed",
+    60_000,
+    "ms",
+    "limit",
+    "a slow disk is no reason to fail over",
 )
 LEASE_PAUSE_WAIT_MS: Final = _group.add(
     "wait for the fencing of tasks to be turned off",
@@ -619,5 +633,5 @@ FAILOVER_LOSS_MARGIN_MS: Final = _group.add(
     120_000,
     "ms",
     "limit",
-    "covers the lease, an election and a transfer",
+    "covers a hanging disk, the default lease and a transfer",
 )

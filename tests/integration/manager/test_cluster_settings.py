@@ -23,6 +23,7 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
             spec = (await node.info()).cluster.spec
             spec.ca.node_certificate_lifetime_ms = 7_200_000
             spec.dispatcher.heartbeat_period_ms = 2_000
+            spec.dispatcher.failover_lease_ms = 60_000
             spec.orchestration.task_history_limit = 0
             assert (await node.update_cluster(spec)).spec == spec
             assert (await node.info()).cluster.spec == spec
@@ -31,7 +32,8 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
             wrong.CopyFrom(spec)
             wrong.ca.node_certificate_lifetime_ms = 60_000
             wrong.dispatcher.heartbeat_period_ms = 1
-            with raises_with(InvalidArgument, "lifetime is 1m, but must be at least 1h", "must be at least 500ms"):
+            wrong.dispatcher.failover_lease_ms = 5_000
+            with raises_with(InvalidArgument, "lifetime is 1m, but must be at least 1h", "least 500ms", "least 24s"):
                 await node.update_cluster(wrong)
             wrong.CopyFrom(spec)
             wrong.autolock = True

@@ -18,6 +18,7 @@ from orch_manager.volumes.operations.planner import Planner
 from orch_model.backups.times import backup_time
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.objects_pb2 import NODE_STOP_REASON_NONE, NODE_STOP_REASON_SHUTDOWN, VolumeCopy
+from orch_proto.types_pb2 import TASK_STATE_FAILED
 from orch_rpc.errors import FailedPrecondition, OrchError, SourceUnreadable, Unavailable
 from support.simulation.client_harness import virtual_clocks  # noqa: F401 -- a fixture
 from support.simulation.releases import operations as ops
@@ -359,10 +360,10 @@ def test_a_partition_ends_with_one_side_serving(meanwhile: ops.Operation | None)
 
 def test_a_short_partition_changes_nothing() -> None:
     """The volume stays where it is, with the rows that were written meanwhile."""
-    story = play(replace(SINGLE, failover=True), ops.Deploy(), ops.Wait(90), ops.Partition(30))
+    story = play(replace(SINGLE, failover=True), ops.Deploy(), ops.Wait(90), ops.Partition(20))
     assert story.now.good_sites
     assert not any(node.diverged for node in story.world.nodes)
-    assert story.world.facts.writes[DATA] > 30
+    assert story.world.facts.writes[DATA] > 20
 
 
 @pytest.mark.long
@@ -428,3 +429,31 @@ def test_a_failover_restarts_the_stable_task_with_its_own_port() -> None:
     play(
         shape, ops.Deploy(), ops.RemoveNode(node=2), ops.Deploy(), ops.Deploy(hurry=True, new_port=True), ops.FailOver()
     )
+
+
+@pytest.mark.parametrize("effect", ["the tasks crash", "the tasks cannot stop"])
+def test_a_failed_disk_fails_over_without_waiting_for_its_tasks(effect: str) -> None:
+    """The node stays up. Neither a restart delay nor a task that is stuck on the disk holds up the standby."""
+
+    async def scenario() -> None:
+        world = World(replace(POD, failover=True))
+        await world.start()
+        try:
+            await ops.Deploy().run(world)
+            await asyncio.sleep(90)
+            old, new = nodes(world)
+            old.description.pool_failure = "the btrfs pool /pool is missing"
+            registry = world.manager.registry
+            await registry.describe(registry.sessions[old.node_id], old.description)
+            if effect == "the tasks crash":
+                old.end_programs(TASK_STATE_FAILED)
+            else:
+                old.behaviour = replace(old.behaviour, stop_s=100)
+            await asyncio.sleep(35)
+            assert states(world) == {old.node_id: DIVERGED, new.node_id: CURRENT}
+            assert serves(new)
+        finally:
+            await world.finish()
+
+    with patch("orch_model.services.restart.backoff_ms", return_value=300_000):
+        run(scenario())

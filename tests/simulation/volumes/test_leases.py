@@ -33,6 +33,10 @@ from support.simulation.node_harness import running_cluster
 from support.simulation.virtual_time import run
 from support.simulation.volume_harness import database
 
+LEASE_S = defaults.LEASE_MS / 1000
+MARGIN_S = defaults.LEASE_MARGIN_MS / 1000
+RENEWAL_S = LEASE_S / defaults.LEASE_RENEWALS
+
 
 def simulated(scenario: Callable[[LeaseHarness], Awaitable[None]]) -> Callable[[Path], None]:
     async def whole(folder: Path) -> None:
@@ -57,9 +61,9 @@ def trouble(harness: LeaseHarness) -> str:
 async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(harness: LeaseHarness) -> None:
     """When the node returns, its tasks stay fenced, and its mark goes with the last of them."""
     harness.cut()
-    await asyncio.sleep(55)
+    await asyncio.sleep(LEASE_S - RENEWAL_S)
     assert harness.answers()
-    await asyncio.sleep(15)
+    await asyncio.sleep(RENEWAL_S + 0.5)
     assert (harness.answers(), harness.copy.state) == (False, CURRENT)
     assert "fenced: the lease of volume data" in harness.controllers[0].tracker.status.notice
     await asyncio.sleep(20)
@@ -77,18 +81,101 @@ async def test_a_silent_node_is_replaced_after_the_lease_and_the_margin(harness:
 async def test_a_new_leader_counts_from_its_election(harness: LeaseHarness) -> None:
     """It cannot know when its predecessor last renewed the lease."""
     harness.cut()
-    await asyncio.sleep(70)
+    await asyncio.sleep(LEASE_S)
     harness.elect()
     elected_s = now_s()
     await asyncio.sleep(90)
-    assert (harness.failed_over_s or 0) >= elected_s + 75
+    assert (harness.failed_over_s or 0) >= elected_s + LEASE_S + MARGIN_S
+
+
+@simulated
+async def test_a_node_whose_pool_has_failed_is_replaced_within_30_s(harness: LeaseHarness) -> None:
+    """It still has its session. Once the disk works again, the node learns that its copy was replaced."""
+    harness.pool_works = False
+    await asyncio.sleep(30)
+    assert harness.failover_started_s
+    await asyncio.sleep(10)
+    assert (harness.answers(), harness.copy.state) == (False, DIVERGED)
+    harness.controllers.clear()
+    harness.pool_works = True
+    await asyncio.sleep(10)
+    assert (harness.copy.is_leased, harness.marks()) == (False, [])
+
+
+@simulated
+async def test_a_pool_that_recovers_in_time_keeps_its_lease(harness: LeaseHarness) -> None:
+    """One failed write does not silence the tasks."""
+    harness.pool_works = False
+    await asyncio.sleep(LEASE_S / 2)
+    harness.pool_works = True
+    await asyncio.sleep(LEASE_S / 2)
+    assert harness.answers()
+
+
+@simulated
+async def test_a_daemon_with_a_failed_pool_keeps_its_fences_when_it_exits(harness: LeaseHarness) -> None:
+    """Otherwise, an administrator who restarts it would prevent the failover."""
+    harness.pool_works = False
+    await harness.node.hand_back()
+    harness.kill_daemon()
+    await asyncio.sleep(40)
+    assert harness.copy.state == DIVERGED
+
+
+@simulated
+async def test_fences_are_renewed_while_no_file_can_be_written(harness: LeaseHarness) -> None:
+    """A saturated disk can block all of the daemon's threads."""
+    with patch("orch_agent.task.leases.asyncio.to_thread", lambda *_, **__: asyncio.Event().wait()):
+        await asyncio.sleep(3 * LEASE_S)
+        assert harness.answers()
+
+
+@pytest.mark.parametrize("is_leader_new", [False, True])
+def test_a_failover_waits_out_a_lease_from_before_the_setting_was_lowered(
+    tmp_path: Path, *, is_leader_new: bool
+) -> None:
+    """The answer with the shorter lease never arrives. `leased` fails the test if both sides answer."""
+
+    async def scenario() -> None:
+        async with leased(tmp_path) as harness:
+            await harness.set_policy(10**9)
+            await harness.set_lease(120_000)
+            await asyncio.sleep(130)
+            harness.cut()
+            await harness.set_lease(0)
+            await harness.leases.answer(harness.attach(OLD), LeaseRequest(marked=[VOLUME], fenced=[VOLUME]))
+            if is_leader_new:
+                harness.elect()
+            await asyncio.sleep(100)
+            assert harness.answers()
+            await asyncio.sleep(40)
+            assert harness.copy.state == DIVERGED
+
+    run(scenario())
+
+
+@simulated
+async def test_the_record_follows_the_setting(harness: LeaseHarness) -> None:
+    """A longer lease is granted only once it is on record, and stays on record until it has run out."""
+    await harness.set_lease(120_000)
+    harness.datastore.problem = ExternalDatastoreError("etcd is full", "free some space")
+    await asyncio.sleep(30)
+    assert now_s() < harness.fences["first"] <= now_s() + LEASE_S
+    harness.datastore.problem = None
+    await asyncio.sleep(120)
+    assert harness.fences["first"] > now_s() + 100
+    await harness.set_lease(0)
+    await asyncio.sleep(60)
+    assert harness.copy.lease_ms == 120_000
+    await asyncio.sleep(60)
+    assert harness.copy.lease_ms == defaults.LEASE_MS
 
 
 @simulated
 async def test_a_leader_without_a_quorum_renews_nothing(harness: LeaseHarness) -> None:
     """The next renewal resumes the service. Health checks do not count the time between."""
     harness.datastore.has_quorum = False
-    await asyncio.sleep(65)
+    await asyncio.sleep(LEASE_S + 0.5)
     assert not harness.answers()
     harness.datastore.has_quorum = True
     await asyncio.sleep(2)
@@ -108,17 +195,17 @@ async def test_a_deposed_leader_neither_renews_nor_promotes(harness: LeaseHarnes
 @simulated
 async def test_a_late_answer_does_not_extend_the_lease(harness: LeaseHarness) -> None:
     """The node counts from when it asked."""
-    harness.delay_s = 20
+    harness.delay_s = 8
     harness.connect()
     asked_s = now_s()
-    await asyncio.sleep(45)
-    assert harness.fences["first"] == pytest.approx(asked_s + 60, abs=0.1)
+    await asyncio.sleep(18)
+    assert harness.fences["first"] == pytest.approx(asked_s + LEASE_S, abs=0.1)
 
 
 @simulated
 async def test_a_standby_that_is_too_old_is_not_promoted(harness: LeaseHarness) -> None:
     """The time until the lease's end counts, and the node can still come back."""
-    await asyncio.sleep(250)
+    await asyncio.sleep(300 - LEASE_S / 2)
     harness.cut()
     await asyncio.sleep(100)
     assert harness.copy.state == CURRENT
@@ -318,6 +405,7 @@ async def disturb(harness: LeaseHarness) -> None:
     def set_link() -> None:
         harness.delay_s = harness.rng.choice((0.01, 0.01, 2, 40))
         harness.datastore.has_quorum = harness.rng.random() < 0.8
+        harness.pool_works = harness.rng.random() < 0.8
 
     steps = [
         harness.cut,
@@ -331,6 +419,7 @@ async def disturb(harness: LeaseHarness) -> None:
         start_task,
     ]
     steps += [lambda: harness.set_policy(0), lambda: harness.set_policy(10**9), lambda: harness.set_policy(10**9)]
+    steps += [lambda: harness.set_lease(0), lambda: harness.set_lease(70_000)]
     with suppress(ConsensusError, Unavailable):
         if waiting := harness.rng.choice(steps)():
             await waiting
@@ -339,7 +428,7 @@ async def disturb(harness: LeaseHarness) -> None:
 @pytest.mark.guarantee("failover has no split brain")
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=pytest.mark.long)], ids=["few", "many"])
 def test_no_order_of_faults_lets_both_sides_answer(tmp_path: Path, seeds: range) -> None:
-    """Partitions, elections, restarts, pauses and changes of the policy, while a third of all outcomes are unknown."""
+    """Partitions, elections, restarts, pauses, failed disks and changed settings, with many unknown outcomes."""
 
     async def scenario(seed: int) -> bool:
         (tmp_path / str(seed)).mkdir()
@@ -348,7 +437,7 @@ def test_no_order_of_faults_lets_both_sides_answer(tmp_path: Path, seeds: range)
             harness.datastore.lost_outcomes = 0.3
             for _ in range(40):
                 await disturb(harness)
-                await asyncio.sleep(harness.rng.choice((0, 0.005, 0.015, 0.03, 1, 6, 74, 80)))
+                await asyncio.sleep(harness.rng.choice((0, 0.005, 0.015, 0.03, 1, 6, 26, 30, 80)))
             return harness.copy.state == DIVERGED
 
     outcomes = [run(scenario(seed)) for seed in seeds]

@@ -28,7 +28,7 @@ from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, Transf
 from orch_proto.node_pb2 import LocalVolume, RelayCall, VolumeReport
 from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TASK_STATE_FAILED
 from orch_rpc.callers import Caller, CallerKind, UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from support.simulation.cluster import SimulatedCluster, stack
@@ -249,6 +249,24 @@ async def test_a_node_that_is_down_comes_before_other_constraints(harness: Harne
 
 
 @with_harness
+async def test_a_task_waits_for_a_failed_pool_and_starts_once_it_works(harness: Harness) -> None:
+    """It builds up no restart delay meanwhile, and the status names the disk."""
+    await harness.deploy(shop(data=STANDBY))
+    agent = harness.cluster.agents[2]
+    agent.description.pool_failure = "the btrfs pool /pool is missing"
+    await harness.elect()
+    agent.end_programs(TASK_STATE_FAILED)
+    await asyncio.sleep(60)
+    (waiting,) = tasks(harness.cluster)
+    assert (waiting.node_id, waiting.restart_count) == ("", 1)
+    assert "/pool is missing" in waiting.status.message
+    assert (await harness.problems())["node2"].cause == agent.description.pool_failure
+    agent.description.pool_failure = ""
+    await harness.elect()
+    assert harness.task_id() == waiting.id
+
+
+@with_harness
 async def test_the_advice_for_a_failover_is_possible(harness: Harness) -> None:
     """It is to wait while the lease runs, and a failover only if the standby is within reach."""
     await harness.deploy(shop(data=STANDBY))
@@ -258,7 +276,7 @@ async def test_the_advice_for_a_failover_is_possible(harness: Harness) -> None:
     info = await call_as(harness.cluster, ADMIN, "ClusterInfo", ClusterInfoRequest())
     info.troubled_volumes[0].copy.is_leased = True
     waiting = {each.name: each for each in find_problems(replace(snapshot(harness.cluster), info=info))}
-    advice = "The volume fails over automatically 75 s after node2 fell silent, unless that node returns."
+    advice = "The volume fails over automatically when its lease has expired, unless node2 returns."
     assert advice in waiting["shop_db"].advice
     assert not any("volume failover" in each.advice + each.command for each in waiting.values())
     info.troubled_volumes[0].copy.standby.node_id = "node2"  # which is down

@@ -78,10 +78,12 @@ class LeaseHarness:
         self.fences: dict[str, float] = {}
         #: How long a message travels in each direction.
         self.delay_s = 0.01
+        self.failover_started_s: float | None = None
         self.failed_over_s: float | None = None
         self.failure: Exception | None = None
         self.split_brain = False
         self.requests = 0
+        self.pool_works = True
         self._folder = folder
         self._sessions: dict[str, AgentSession] = {}
         self._tasks: dict[str, asyncio.Task[Any]] = {}
@@ -96,6 +98,7 @@ class LeaseHarness:
         for name in (OLD, STANDBY, "node2"):
             node = objects.Node(id=name, role=NODE_ROLE_MANAGER, status={"state": objects.NODE_STATE_READY})
             transaction.create(node)
+        transaction.create(objects.Cluster(id="cluster"))
         volume = objects.Volume(id=VOLUME, spec={"standby_ms": 60_000, "failover": {"max_loss_ms": 300_000}})
         volume.spec.annotations.name = VOLUME
         transaction.create(volume)
@@ -125,6 +128,12 @@ class LeaseHarness:
 
         await self.edit(objects.Volume, VOLUME, change)
 
+    async def set_lease(self, lease_ms: int) -> None:
+        def change(cluster: objects.Cluster) -> None:
+            cluster.spec.dispatcher.failover_lease_ms = lease_ms
+
+        await self.edit(objects.Cluster, "cluster", change)
+
     # ---- the leader ----------------------------------------------------------------------------------
 
     def elect(self) -> None:
@@ -139,6 +148,7 @@ class LeaseHarness:
 
     async def _fail_over(self, volume: str, _snapshot_id: str) -> None:
         self.split_brain |= self.answers()
+        self.failover_started_s = now_s()
         await asyncio.sleep(self.rng.uniform(0, 10))
         if self.failure is not None:
             raise self.failure
@@ -160,6 +170,9 @@ class LeaseHarness:
         """Returns whether a task on the old node can answer."""
         return any(self.fences.get(controller.task.id, math.inf) > now_s() for controller in self.controllers)
 
+    def marks(self) -> list[str]:
+        return [path.name for path in (self._folder / "marks").iterdir()]
+
     async def call(self, _operation: str, fields: Mapping[str, Any], **_: Any) -> None:
         """Stands in for the network process."""
         await asyncio.sleep(0.001)
@@ -179,6 +192,7 @@ class LeaseHarness:
             controllers=lambda: self.controllers,
             named_volumes=lambda _task: frozenset({VOLUME}),
             adopted=lambda: asyncio.sleep(0),
+            check_pool=lambda: asyncio.sleep(0, self.pool_works),
         )
         self._tasks["daemon"] = asyncio.create_task(self.node.run())
 

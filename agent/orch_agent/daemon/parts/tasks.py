@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.daemon.options import DaemonOptions
@@ -41,6 +41,7 @@ def create_task_context(
     assigned: Callable[[], AssignedObjects],
     worker: Callable[[], Worker],
     report: Callable[[str, TaskStatus], None],
+    check_pool: Callable[[], Awaitable[bool]],
 ) -> tuple[TaskContext, NodeLeases]:
     """Creates the `TaskContext`, the components that all task controllers share, and the node's volume leases.
 
@@ -88,6 +89,7 @@ def create_task_context(
         controllers=lambda: worker().controllers.values(),  # noqa: PLW0108 -- the worker is created later
         named_volumes=stores.in_use.named_volumes,
         adopted=lambda: worker().wait_until_adopted(),
+        check_pool=check_pool,
     )
     context = TaskContext(
         node_id=membership.node_id,

@@ -7,6 +7,7 @@ directory is itself on btrfs. The pool contains:
 - ``volumes/NAME.RANDOM``: the data of a volume, whose ``_data`` is a symlink to it
 - ``snapshots/VOLUME/ID``: a read-only snapshot
 - ``staging/RANDOM``: unfinished work, which is removed when orchd next starts
+- ``probe``: a small file that orchd rewrites to test the disk
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ LOOPBACK_IMAGE: Final = ".pool.img"
 _VOLUMES: Final = "volumes"
 _SNAPSHOTS: Final = "snapshots"
 _STAGING: Final = "staging"
+_PROBE: Final = "probe"
 _SNAPSHOT_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}")
 _FREE_SPACE: Final = "free some space there (orch system df), or choose another node"
 
@@ -144,6 +146,20 @@ class Pool:
             finally:
                 self.on_use()
 
+    def write_probe(self) -> bool:
+        """Writes a few bytes to the pool and syncs them, to test its disk. Returns False if the pool is not mounted.
+
+        Raises:
+            OSError: the write has failed.
+        """
+        with self._lock:  # The pool must not be half created, or be unmounted meanwhile.
+            if not self.mount():
+                return False
+            descriptor = os.open(self.path / _PROBE, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(secrets.token_bytes(16))
+        return True
+
     def tidy(self) -> None:
         """Removes the leftovers in the pool's staging directory, and then the pool itself if it is empty.
 
@@ -228,6 +244,8 @@ class Pool:
 
     def _is_empty(self) -> bool:
         for entry in self.path.iterdir():
+            if entry.name == _PROBE:
+                continue
             if entry.name not in (_VOLUMES, _SNAPSHOTS, _STAGING) or any(entry.iterdir()):
                 return False
         return True

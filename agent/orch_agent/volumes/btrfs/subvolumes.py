@@ -6,6 +6,7 @@ and raise OSError on failure.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import os
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from orch_images.files import opened_directory
-from orch_kernel import KernelError, mounts
+from orch_kernel import KernelError, calls, mounts
 
 _MAGIC: Final = 0x9123683E
 #: The inode number of every subvolume's top directory.
@@ -46,6 +47,8 @@ _ROOT_TREE: Final = 1
 _ROOT_REF: Final = 156
 _ROOT_REF_NAME_OFFSET: Final = 18
 _ANY: Final = 2**64 - 1
+
+_libc_ioctl: Final = calls.function("ioctl", ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p, may_block=True)
 
 
 class _Subvolume(NamedTuple):
@@ -80,14 +83,14 @@ def path_in_subvolume(directory: Path) -> str:
 def create(path: Path) -> None:
     """Creates an empty subvolume."""
     with opened_directory(path.parent) as parent:
-        fcntl.ioctl(parent, _SUBVOL_CREATE, bytearray(_VOLUME_ARGUMENTS.pack(0, os.fsencode(path.name))))
+        _ioctl(parent, _SUBVOL_CREATE, bytearray(_VOLUME_ARGUMENTS.pack(0, os.fsencode(path.name))))
 
 
 def snapshot(source: Path, path: Path, *, read_only: bool) -> None:
     """Creates a snapshot of a subvolume. It is on disk when this returns."""
     with opened_directory(source) as original, opened_directory(path.parent) as parent:
         arguments = _VOLUME_ARGUMENTS_V2.pack(original, _READ_ONLY if read_only else 0, os.fsencode(path.name))
-        fcntl.ioctl(parent, _SNAP_CREATE_V2, bytearray(arguments))
+        _ioctl(parent, _SNAP_CREATE_V2, bytearray(arguments))
 
 
 def nested_name(path: Path) -> str:
@@ -155,7 +158,19 @@ def commit(path: Path) -> None:
 def fill_device(path: Path) -> None:
     """Enlarges a mounted file system to the size of its device."""
     with opened_directory(path) as directory:
-        fcntl.ioctl(directory, _RESIZE, bytearray(_VOLUME_ARGUMENTS.pack(0, b"max")))
+        _ioctl(directory, _RESIZE, bytearray(_VOLUME_ARGUMENTS.pack(0, b"max")))
+
+
+def _ioctl(descriptor: int, request: int, arguments: bytearray) -> None:
+    """Calls an ioctl whose arguments are larger than 1024 bytes, and lets other threads run meanwhile.
+
+    With such arguments, `fcntl.ioctl` holds the GIL. A snapshot on a busy disk would then stall all of orchd, including
+    the renewal of its leases.
+    """
+    buffer = (ctypes.c_char * len(arguments)).from_buffer(arguments)
+    if _libc_ioctl(descriptor, request, buffer) < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
 
 
 def _delete(path: Path) -> None:
@@ -169,12 +184,12 @@ def _delete(path: Path) -> None:
                     continue
                 arguments = _VOLUME_ARGUMENTS_V2.pack(0, _BY_ID, struct.pack("=Q", waiting[-1].id))
                 try:
-                    fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
+                    _ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
                 except OSError as error:
                     if error.errno != errno.EROFS or len(waiting) == 1:
                         raise
                     _make_writable(top, waiting[:-1])  # A task has made the enclosing subvolume read-only.
-                    fcntl.ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
+                    _ioctl(parent, _SNAP_DESTROY_V2, bytearray(arguments))
                 waiting.pop()
 
 
@@ -200,13 +215,13 @@ def _directory_path(file_system: int, subvolume_id: int, inode: int) -> bytes:
     `file_system` is any descriptor on the file system. A `subvolume_id` of 0 means that descriptor's subvolume.
     """
     arguments = bytearray(struct.pack("=QQ4080x", subvolume_id, inode))
-    fcntl.ioctl(file_system, _INO_LOOKUP, arguments)
+    _ioctl(file_system, _INO_LOOKUP, arguments)
     return bytes(arguments[16:]).partition(b"\0")[0]
 
 
 def _id_of(subvolume: int) -> int:
     arguments = bytearray(struct.pack("=QQ4080x", 0, _TOP_INODE))
-    fcntl.ioctl(subvolume, _INO_LOOKUP, arguments)
+    _ioctl(subvolume, _INO_LOOKUP, arguments)
     return int(struct.unpack_from("=Q", arguments)[0])
 
 
@@ -219,7 +234,7 @@ def _first_child(file_system: int, subvolume_id: int) -> _Subvolume | None:
     _SEARCH_KEY.pack_into(
         arguments, 0, _ROOT_TREE, subvolume_id, subvolume_id, 0, _ANY, 0, _ANY, _ROOT_REF, _ROOT_REF, 1
     )
-    fcntl.ioctl(file_system, _TREE_SEARCH, arguments)
+    _ioctl(file_system, _TREE_SEARCH, arguments)
     if not _SEARCH_KEY.unpack_from(arguments)[-1]:
         return None
     child_id, length = _SEARCH_HEADER.unpack_from(arguments, _SEARCH_KEY.size)

@@ -14,6 +14,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.credential_files import read_text
 from orch_model.cluster_settings import EXTERNAL_ACCOUNT_ADVICE, external_account_problem
 from orch_model.ingress.proxies import NETWORK_PREFIX, former_balancers, within
+from orch_proto import defaults
 from orch_proto.specs_pb2 import ClusterSpec, IngressConfig, TrustedNetwork
 from orch_support.units import parse_duration_ms
 
@@ -45,6 +46,13 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
         type=_duration_ms,
         metavar="DURATION",
         help="node heartbeat interval (default: 5s); a node is down after three missed heartbeats",
+    )
+    parser.add_argument(
+        "--failover-lease",
+        type=_duration_ms,
+        metavar="DURATION",
+        help=f"how long a volume with failover keeps serving without a leader (default: {defaults.LEASE_MS // 1000}s); "
+        "a longer lease also delays each failover",
     )
     parser.add_argument(
         "--task-history-limit",
@@ -169,6 +177,7 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
         arguments.name,
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
+        arguments.failover_lease,
         arguments.task_history_limit,
         arguments.data_path_port,
         arguments.backup_min_age,
@@ -193,6 +202,8 @@ async def _update(arguments: argparse.Namespace, eab_key: str) -> int:
             spec.ca.node_certificate_lifetime_ms = arguments.cert_expiry
         if arguments.dispatcher_heartbeat is not None:
             spec.dispatcher.heartbeat_period_ms = arguments.dispatcher_heartbeat
+        if arguments.failover_lease is not None:
+            spec.dispatcher.failover_lease_ms = arguments.failover_lease
         if arguments.task_history_limit is not None:
             spec.orchestration.task_history_limit = arguments.task_history_limit
         if arguments.data_path_port is not None:

@@ -57,7 +57,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     if info.no_leader_for_ms and info.leased_volumes:
         warn(
             f"the tasks that mount {', '.join(info.leased_volumes)} stop answering "
-            f"after {defaults.LEASE_MS // 1000} s without a leader, because of failover"
+            "when their failover lease expires, because only a leader renews it"
         )
     return EXIT_OK
 

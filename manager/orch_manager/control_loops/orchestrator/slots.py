@@ -421,12 +421,18 @@ def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -
             # A task created in this step has no creation time yet.
             created_ms = task.meta.created_at_unix_ms or context.now_ms
             since_ms = max(created_ms, task.not_before_unix_ms, context.leader_since_ms)
-            old = slots.stopping(slot, shut_down)
+            old = [other for other in slots.stopping(slot, shut_down) if not _has_failed_over(slots, other, task)]
             give_up_waiting_ms = max((since_ms + restart.stop_wait_ms(other) for other in old), default=0)
             if context.now_ms < give_up_waiting_ms:
                 decisions.wake_at(give_up_waiting_ms)
                 continue
             decisions.actions.append(SetDesired(task, task_states.RUNNING, "ready to start"))
+
+
+def _has_failed_over(slots: Slots, old: Task, new: Task) -> bool:
+    """Returns whether a task that is stuck on a failed disk has a replacement on another node, which need not wait."""
+    is_elsewhere = new.node_id not in ("", old.node_id)
+    return is_elsewhere and task_states.is_on_failed_pool(old, slots.context.nodes.get(old.node_id))
 
 
 # ---- the number of slots -----------------------------------------------------------------------------

@@ -218,9 +218,16 @@ class Affinities:
     def blocked(self) -> dict[str, str]:
         """The nodes whose copy of one of the volumes must not be mounted, as {node ID: reason}.
 
-        Such a copy is stale, diverged, orphaned, or locked by a transfer.
+        Such a copy is stale, diverged, orphaned, locked by a transfer, or in a pool that has failed. A task that was
+        sent to a failed pool would only use up its restart attempts and lengthen its restart delay.
         """
         found = {}
+        for node_id, failure in self._nodes.pool_failures.items():
+            for volume in self._volumes:
+                copy = self._nodes.volumes.copies(volume).get(node_id)
+                if copy is not None and copy.is_subvolume:
+                    advice = self._recovery_advice(volume, self._nodes.infos[node_id])
+                    found[node_id] = f"volume {volume} is on {self._name(node_id)}, where {failure} ({advice})"
         for copy in self._copies:
             node = self._name(copy.node_id)
             remove = f"remove it: orch volume rm --node {node} {copy.volume}"

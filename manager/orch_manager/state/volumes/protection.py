@@ -6,7 +6,7 @@ from typing import Final
 
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.task_states import should_be_manager
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.volumes.policies import name_shape, slot_patterns
 from orch_model.volumes.protection import has_policy, is_protected
 from orch_proto import defaults
@@ -36,6 +36,11 @@ def policies_of(reader: StoreReader, volume: str) -> VolumeSpec:
         if has_policy(record.spec) and record.team == owner_by_name(reader, Volume, volume):
             return record.spec
     return VolumeSpec()
+
+
+def configured_lease_ms(reader: StoreReader) -> int:
+    """Returns the cluster's setting for the duration of the leases of volumes with `failover`."""
+    return cluster_of(reader).spec.dispatcher.failover_lease_ms or defaults.LEASE_MS
 
 
 def is_volume_protected(reader: StoreReader, volume: str) -> bool:

@@ -190,6 +190,9 @@ class Execution:
         while True:
             up = filter(self.planner.is_up, (plan.source, plan.target))
             using = await self.planner.read(planning.mounting_tasks, plan.volumes, *up)
+            if plan.snapshot_id:  # A failover needs nothing from the old tasks, and a failed disk can keep them alive.
+                source = self.store.get(Node, plan.source)
+                using = [task for task in using if not task_states.is_on_failed_pool(task, source)]
             if not using:
                 return
             if any(map(task_states.should_run, using)):  # A node has restarted a task while it was disconnected.

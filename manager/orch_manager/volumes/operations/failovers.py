@@ -147,6 +147,8 @@ async def _ask_for_data(planner: Planner, node_id: str, volumes: Sequence[str]) 
         await planner.leader.broker.wait_for(node_id)
         if not planner.is_up(node_id):
             break
+        if (planner.store.get(Node, node_id) or Node()).description.pool_failure:
+            return _Answer.LACKS_DATA
         with suppress(OrchError):
             listings = [await planner.listed(name, node_id) for name in volumes]
             has_data = all(listed and not listed[0].is_missing for listed in listings)
@@ -207,6 +209,8 @@ def _describe_loss(planner: Planner, plan: Plan, copies: Sequence[VolumeCopy], a
     diverged = f"It stays on {name}, in a diverged copy."
     if node is None:
         return [f"{name} has been removed.", missing]
+    if answer is _Answer.LACKS_DATA and node.description.pool_failure:
+        return [f"{name} is up, but {node.description.pool_failure}.", missing]
     if answer is _Answer.LACKS_DATA:
         return [f"{name} is up, but does not find the data on its disk.", missing]
     if answer is _Answer.HAS_DATA:

@@ -13,7 +13,7 @@ from orch_manager.dispatcher.leases import Leases, has_failover
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import volumes_of_records
 from orch_manager.state.volumes.copies import copies_of, copy_on, node_name
-from orch_manager.state.volumes.protection import has_enough_managers, has_standby, policies_of
+from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers, has_standby, policies_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.volumes.groups import VolumeGroup
@@ -28,7 +28,7 @@ from orch_support.units import format_duration_ms
 
 _log = loggers.get("leases")
 #: How often the leases are examined between two renewals.
-_CHECKS_PER_RENEWAL: Final = 5
+_CHECKS_PER_RENEWAL: Final = 2
 
 
 def refusal_reason(reader: StoreReader, group: VolumeGroup, copies: Sequence[VolumeCopy], ended_unix_ms: int) -> str:
@@ -189,6 +189,6 @@ class AutomaticFailovers:
                 _log.exception("volume.failover_crashed", error)
             self._failures[copy.id] = error.why if isinstance(error, OrchError) else "see the leader's log"
             # The old node can renew its lease meanwhile.
-            await asyncio.sleep(defaults.LEASE_MARGIN_MS / 1000)
+            await asyncio.sleep(configured_lease_ms(self._store) / 1000 / 2)
         finally:
             self._running.difference_update(group.volumes)

@@ -32,6 +32,7 @@ from orch_manager.volumes.standbys.locks import SnapshotLocks
 from orch_manager.volumes.standbys.schedule import Attempts
 from orch_manager.volumes.standbys.sending import send_snapshot
 from orch_manager.volumes.standbys.stale_copies import remove_stale_copies
+from orch_model.volumes.protection import pool_problem
 from orch_proto import defaults
 from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.node_pb2 import NodeCall, VolumeListCall
@@ -394,7 +395,7 @@ def _volume_of(copy_id: str) -> str:
 
 
 def _suitability(node: Node) -> tuple[object, ...]:
-    return node.spec, unschedulable_reason(node), node.description.btrfs_problem, node.description.engine
+    return node.spec, unschedulable_reason(node), pool_problem(node), node.description.engine
 
 
 def _what(group: VolumeGroup) -> str:

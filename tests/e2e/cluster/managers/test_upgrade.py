@@ -46,7 +46,7 @@ pytestmark = [
 
 MANAGERS, WORKER = {1, 2, 3}, 4
 HOST, PROTECTED_HOST = "app.internal", "protected.internal"
-#: Half the default, so that the upgrade outlasts a lease that nobody renews.
+#: Half the old release's default, so that the upgrade outlasts a lease that nobody renews.
 LEASE_MS = 30_000
 #: Both versions deploy it, so its access rules have the old keys.
 STACK = """

@@ -13,8 +13,6 @@ from support.cluster.playground_driver import Playground, unique_subnet, wait_fo
 from support.cluster.shared_playgrounds import build_test_image, running_playground
 from support.cluster.standbys import SHORT_DEFAULTS, install_with_defaults, standby_playground
 
-pytestmark = pytest.mark.long
-
 
 def keeps_answering(playground: Playground, node: int) -> None:
     """Fails unless the task answers until well after a lease would have ended."""
@@ -24,6 +22,36 @@ def keeps_answering(playground: Playground, node: int) -> None:
     assert {ack.node for ack in acks} == {node}
 
 
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param("dead", marks=pytest.mark.slow),
+        pytest.param("read-only", marks=pytest.mark.long),
+        pytest.param("hang", marks=pytest.mark.long),
+    ],
+)
+def test_a_failed_disk_needs_no_command(tmp_path: Path, busybox: str, fault: str) -> None:
+    """The state directory is on the same disk. The node keeps its session, and the commands name the disk."""
+    with standby_playground(tmp_path, busybox, managers=3, workers=0, POOL_HANG_MS=10_000, **SHORT_LEASE) as playground:
+        playground.deploy("ledger", STACK.replace("PERIOD", "3s"), limit_s=120)
+        old = wait_for_lease(playground)
+        host = playground.node_layout(old)
+        with writing(playground, "row") as acks:
+            wait_for(lambda: acks, "an answer")
+            playground.set_disk(old, fault)
+            failed_s = time.monotonic()
+            new = wait_for(lambda: [ack for ack in acks if ack.node != old], "the standby to answer", 90)[0]
+        print(f"answered {new.at_s - failed_s:.0f} s after the fault")
+        assert max(ack.at_s for ack in acks if ack.node == old) < new.at_s
+        for command in (["status"], ["node", "ls"], ["volume", "ls"]):
+            result = playground.orch(*command, ok=False, node=new.node)
+            assert f"the btrfs pool {host.state_dir}/volumes/.pool" in result.stdout + result.stderr
+        assert playground.info().nodes_by_state["unhealthy"] == 1
+        assert not any("node.down" in node.log_file.read_text() for node in playground.nodes)
+        assert "Traceback" not in host.log_file.read_text()
+
+
+@pytest.mark.long
 def test_a_power_cut_needs_no_command(tmp_path: Path, busybox: str) -> None:
     """With the real lease, and the leader on the same node. The status then states the time of the data."""
     with standby_playground(tmp_path, busybox, managers=3, workers=0) as playground:
@@ -43,6 +71,7 @@ def test_a_power_cut_needs_no_command(tmp_path: Path, busybox: str) -> None:
         playground.recover(90)
 
 
+@pytest.mark.long
 def test_only_the_loss_of_the_quorum_ends_a_lease(tmp_path: Path, busybox: str) -> None:
     """The same task answers again afterwards, although its health check has failed meanwhile."""
     with standby_playground(tmp_path, busybox, managers=3, workers=1, **SHORT_LEASE) as playground:
@@ -82,6 +111,7 @@ def test_only_the_loss_of_the_quorum_ends_a_lease(tmp_path: Path, busybox: str) 
         wait_for(lambda: not list(playground.node_layout(node).state_dir.glob("volumes/.leased/*")), "the mark to go")
 
 
+@pytest.mark.long
 def test_a_lease_comes_back_after_a_migration_and_ends_on_etcd(tmp_path: Path, busybox: str) -> None:
     """The other datastore renews it, and a leader that is cut off from etcd does not."""
     playground = Playground(

@@ -99,7 +99,7 @@ def other_operations(shape: Shape) -> list[ops.Operation]:
         (shape.volume and shape.pod, [ops.MoveVolume(2, "logs")] * 6),
         (shape.volume, [ops.RemoveNode(0), ops.RemoveNode(2), ops.GiveUpVolumes()] * 4),
         (shape.standby, [ops.FailOver(), ops.FailOver(outage=True), ops.RestoreNodes()] * 8),
-        (shape.standby, [ops.Partition(seconds, each) for seconds in (30, 120) for each in during_partition] * 3),
+        (shape.standby, [ops.Partition(seconds, each) for seconds in (20, 120) for each in during_partition] * 3),
         (shape.secret, [ops.RotateSecret()] * 5),
         (shape.port, [ops.ToggleProxyProtocol()] * 2),
         (shape.schedule, [ops.RunJob()] * 8),

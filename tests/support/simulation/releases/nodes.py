@@ -172,7 +172,7 @@ class ProgramNode(SimulatedAgent):
     async def _renew_leases(self, registry: SessionRegistry, session: AgentSession) -> None:
         """A model of the node's side. tests/simulation/volumes/test_leases.py has the real one."""
         ends_s = self._leased_until_s
-        while self._facts.has_leases and self.connected:
+        while self._facts.has_leases and self.connected and not self.description.pool_failure:
             sent_s = asyncio.get_running_loop().time()
             answer = await registry.leases.answer(session, LeaseRequest(marked=ends_s, fenced=ends_s))
             ends_s.update(dict.fromkeys(answer.renewed, sent_s + answer.duration_ms / 1000))

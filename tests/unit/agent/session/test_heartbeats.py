@@ -14,7 +14,7 @@ from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.timing import SessionTiming
 from orch_proto import defaults
-from orch_proto.dispatcher_pb2 import ManagerMessage, TrafficReport
+from orch_proto.dispatcher_pb2 import LeaseRequest, ManagerMessage, TrafficReport
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
 from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.channels import unix_channel
@@ -22,7 +22,7 @@ from orch_rpc.channels import unix_channel
 LONGEST_MS = defaults.HEARTBEAT_PERIOD_MAX_MS
 
 
-async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> SessionClient:
+async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None, leases: Any = None) -> SessionClient:
     server, applied = grpc.aio.server(), asyncio.Queue[str]()
     add_DispatcherServicer_to_server(leader, server)
     server.add_insecure_port(f"unix:{tmp_path}/s")
@@ -41,6 +41,7 @@ async def run_until_heard(tmp_path: Path, leader: Any, traffic: Any = None) -> S
             handler=Mock(),
             applied=applied.get,
             traffic=traffic,
+            leases=leases,
         )
         running = asyncio.create_task(client.run())
         try:
@@ -83,7 +84,8 @@ def test_the_heartbeat_after_a_change_meets_both_periods(tmp_path: Path, old_ms:
 class FrozenLeader(DispatcherServicer):
     """Opens sessions, and then says nothing."""
 
-    def __init__(self) -> None:
+    def __init__(self, period_ms: int = 100) -> None:
+        self._period_ms = period_ms
         self.detached_for_ms: list[int] = []
         self.heard = asyncio.Event()
 
@@ -91,7 +93,7 @@ class FrozenLeader(DispatcherServicer):
         self.detached_for_ms.append((await context.read()).open.detached_for_ms)
         if len(self.detached_for_ms) == 2:
             self.heard.set()
-        await context.write(ManagerMessage(opened={"heartbeat_period_ms": 100}))
+        await context.write(ManagerMessage(opened={"heartbeat_period_ms": self._period_ms}))
         await asyncio.Event().wait()
 
 
@@ -101,6 +103,14 @@ def test_the_agent_leaves_a_leader_that_does_not_answer(tmp_path: Path) -> None:
     asyncio.run(run_until_heard(tmp_path, leader))
     assert leader.detached_for_ms[0] == 0
     assert leader.detached_for_ms[1] >= 250
+
+
+def test_an_unanswered_lease_request_ends_the_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a long heartbeat period, the lease would otherwise expire before the agent looks for another leader."""
+    monkeypatch.setattr(defaults, "HEARTBEAT_PERIOD_MS", 100)
+    monkeypatch.setattr(SessionClient, "_send_heartbeats", lambda *_: asyncio.Event().wait())
+    leases = Mock(renew=lambda send: send(LeaseRequest(marked=["data"])))
+    asyncio.run(run_until_heard(tmp_path, FrozenLeader(LONGEST_MS), leases=leases))
 
 
 class CountingLeader(DispatcherServicer):

@@ -71,7 +71,13 @@ def test_mounts_are_not_expanded_again_for_each_volume(tmp_path: Path, work: str
     worker = Mock(controllers={task.id: controller})
     mounted = InUse(lambda: NodeFacts("n1", "one"), lambda: worker, Mock(), Mock()).named_volumes
     leases = NodeLeases(
-        tmp_path, tmp_path / ".saved", network, controllers=lambda: [controller], named_volumes=mounted, adopted=Mock()
+        tmp_path,
+        tmp_path / ".saved",
+        network,
+        controllers=lambda: [controller],
+        named_volumes=mounted,
+        adopted=Mock(),
+        check_pool=Mock(),
     )
     with patch("orch_agent.task.setup.mounts.expand", wraps=expand) as expanding:
         if work == "fence":

@@ -95,6 +95,19 @@ def lose_all_events(registry: SessionRegistry) -> None:
         watch._queue_events = 0
 
 
+def test_a_node_that_was_silent_for_its_whole_lease_is_down(tmp_path: Path) -> None:
+    """Its failover would otherwise wait for three heartbeat periods. A node that still speaks stays up."""
+
+    async def scenario(registry: SessionRegistry) -> None:
+        registry.liveness.record_heartbeat("a", registry.clock.monotonic_s() - 30)
+        for node_id in "ba":
+            registry.leases.on_end(node_id)
+        await until(lambda: is_down(registry, "a"))
+        assert not is_down(registry, "b")
+
+    run_as_leader(tmp_path, scenario)
+
+
 def test_changes_survive_lost_events(tmp_path: Path) -> None:
     """A promotion, a removal, a join and a new heartbeat period all take effect even if the watch overflows."""
 
