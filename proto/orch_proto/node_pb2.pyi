@@ -695,6 +695,7 @@ class LocalVolume(_message.Message):
     STANDBY_NODE_FIELD_NUMBER: _builtins.int
     STANDBY_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_LEASED_FIELD_NUMBER: _builtins.int
+    FAILOVER_OBSTACLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     created_at_unix_ms: _builtins.int
@@ -739,6 +740,8 @@ class LocalVolume(_message.Message):
     standby_unix_ms: _builtins.int
     is_leased: _builtins.bool
     """Whether the tasks that mount the copy need a failover lease. See VolumeCopy.is_leased."""
+    failover_obstacle: _builtins.str
+    """Why the copy would not fail over automatically, although the volume has `failover`. The manager sets it."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -787,10 +790,11 @@ class LocalVolume(_message.Message):
         standby_node: _builtins.str = ...,
         standby_unix_ms: _builtins.int = ...,
         is_leased: _builtins.bool = ...,
+        failover_obstacle: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "activity", b"activity", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "is_empty", b"is_empty", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_locked", b"is_locked", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "needed_by", b"needed_by", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "activity", b"activity", "created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "failover_obstacle", b"failover_obstacle", "is_empty", b"is_empty", "is_kept", b"is_kept", "is_leased", b"is_leased", "is_locked", b"is_locked", "is_missing", b"is_missing", "is_subvolume", b"is_subvolume", "is_unseen", b"is_unseen", "labels", b"labels", "last_backup_unix_ms", b"last_backup_unix_ms", "mountpoint", b"mountpoint", "name", b"name", "needed_by", b"needed_by", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "replicas", b"replicas", "size_bytes", b"size_bytes", "stale_below", b"stale_below", "standby_ms", b"standby_ms", "standby_node", b"standby_node", "standby_unix_ms", b"standby_unix_ms", "state", b"state", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015

@@ -291,8 +291,7 @@ class NodeLeases:
         if not self._volumes_of(members, self._until_ms):
             return ""
         for member in members:
-            mounts_volume = bool(self._volumes_of([member], self._until_ms))
-            if how := fence_bypass(member.task.spec.container, mounts_volume=mounts_volume):
+            if how := fence_bypass(member.task.spec.container):
                 return f"{member.task.service_name} {how}"
         return ""
 

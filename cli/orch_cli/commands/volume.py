@@ -50,8 +50,10 @@ def _state(volume: LocalVolume) -> str:
 
 def _standby(volume: LocalVolume) -> str:
     if volume.standby_node:
-        automatic = ", automatic" if volume.is_leased else ""
-        return f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}{automatic}"
+        standby = f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}"
+        if volume.failover_obstacle:
+            return f"{standby}, manual (see orch status)"
+        return f"{standby}, automatic" if volume.is_leased else standby
     return "missing" if volume.standby_ms else "none"
 
 

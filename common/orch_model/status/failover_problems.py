@@ -31,8 +31,8 @@ def failover_problems(snapshot: Snapshot, no_leader_key: str) -> Iterator[Cluste
                 trouble.volume,
                 "would not fail over automatically",
                 trouble.why,
-                f"It needs three managers, and a working orchd on {node}. Look for `lease.` in its log.",
-                "orch node ls",
+                f"Remove the cause. Until then, you must run `orch volume failover {trouble.volume}` if {node} fails.",
+                "orch volume ls",
                 stack=stack,
             )
             continue

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 
 from orch_manager.admission import validation
-from orch_manager.admission.failovers import check_fence, check_new_failover
+from orch_manager.admission.failovers import check_fencing, check_new_failover
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
 from orch_manager.state.owners import owner_by_name
@@ -61,6 +61,8 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
         _check_change(reader, changed[name], volumes, what)
     for service in filter(_is_lasting, chain(mounting_services, _services_that_mount(after, changed))):
         _check_service(after, service, what)
+    if mounting_services or changed:
+        check_fencing(reader, after, what)
     if changed:
         _check_stable_revisions(reader, after, changed, what)
 
@@ -69,8 +71,6 @@ def _check_service(reader: StoreReader, service: Service, what: str) -> None:
     if service.spec.task.container.mounts:
         _check_mounting_service(reader, service, what)
         _check_group(reader, service, what)
-    # Even a service without mounts may share the network namespace of a task that needs fencing.
-    check_fence(reader, service, what)
 
 
 def _check_stable_revisions(before: StoreReader, after: StoreReader, changed: Collection[str], what: str) -> None:
@@ -92,16 +92,17 @@ def _check_stable_revisions(before: StoreReader, after: StoreReader, changed: Co
             restored = without_new_revision(service) if has_fallback(service) else copy_of(service)
             restored.pending_delete = restored.is_pending_removal = False
             failed.set(Service, service.id, restored)
-    for service in filter(_is_lasting, _services_that_mount(failed, changed)):
-        try:
+    try:
+        for service in filter(_is_lasting, _services_that_mount(failed, changed)):
             _check_service(failed, service, what)
-        except FailedPrecondition as error:
-            why = (
-                f"the stable revision of {name_of(service)} must keep working if this release fails, "
-                f"and the volume's new settings would rule it out: {error.why}"
-            )
-            advice = "deploy the services first, and change the volume's x-orch keys once that release has succeeded"
-            raise FailedPrecondition(what, why, advice) from error
+        check_fencing(before, failed, what)
+    except FailedPrecondition as error:
+        why = (
+            "the stable revisions must keep working if this release fails, "
+            f"and the volume's new settings would rule one out: {error.why}"
+        )
+        advice = "deploy the services first, and change the volume's x-orch keys once that release has succeeded"
+        raise FailedPrecondition(what, why, advice) from error
 
 
 def _services_that_mount(reader: StoreReader, volumes: Collection[str]) -> list[Service]:

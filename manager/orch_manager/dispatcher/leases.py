@@ -86,6 +86,8 @@ class Leases:
         self._lifted = asyncio.Event()
         #: Called with the ID of a node whose lease has been ended for a failover.
         self.on_end: Callable[[str], None] = lambda _node_id: None
+        #: The latest result of `unfenceable_volumes`, which is too slow to run for each renewal.
+        self.unfenceable: Mapping[str, str] = {}
 
     def start_term(self) -> None:
         """Resets the lease state when this manager is elected, and records the term and the time of the election."""
@@ -128,6 +130,10 @@ class Leases:
         if not copy.is_leased and self._is_granting(self._store) and self._has_lasting_quorum():
             self.prompt(copy.node_id)
 
+    def fencing_problem(self, volume: str) -> str:
+        """Returns why a volume gets no lease because its tasks could bypass the fence, or an empty string."""
+        return self.unfenceable.get(policies_of(self._store, volume).annotations.name, "") if self.unfenceable else ""
+
     async def _eligible(self, node_id: str) -> set[str]:
         """Returns the names of the volumes with `failover` that have a usable copy on a node.
 
@@ -135,7 +141,7 @@ class Leases:
         """
         volumes = set()
         for number, copy in enumerate(filter(is_usable, self._store.find(VolumeCopy, node_id=node_id)), start=1):
-            if has_failover(self._store, copy):
+            if has_failover(self._store, copy) and not self.fencing_problem(copy.volume):
                 volumes.add(copy.volume)
             if number % _COPIES_PER_ITERATION == 0:
                 await asyncio.sleep(0)

@@ -76,7 +76,7 @@ from orch_manager.volumes.backups.runner import BackupRunner
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.calls import VolumeCalls
 from orch_manager.volumes.inventory import VolumeInventory
-from orch_manager.volumes.operations.planning import suitable_targets
+from orch_manager.volumes.operations.planning import failover_obstacle, suitable_targets
 from orch_manager.volumes.operations.service import VolumeTransferApi
 from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
 from orch_manager.volumes.standbys.failovers import AutomaticFailovers
@@ -226,7 +226,9 @@ class Manager:
         standbys = StandbyParts(
             self.registry, broker, calls, transfers.snapshot_locks, snapshots, image_copies, standby_nodes
         )
-        failovers = AutomaticFailovers(self.store, self.registry.leases, transfers.fail_over, self._clock)
+        failovers = AutomaticFailovers(
+            self.store, self.registry.leases, transfers.fail_over, failover_obstacle, self._clock
+        )
         cluster.failover_troubles = lambda: failovers.troubles
         self.leader_services = LeaderServices(
             self.store,
@@ -258,7 +260,7 @@ class Manager:
             self.store,
             lister=Lister(self.store, self._census),
             stacks=stacks,
-            volumes=VolumeCalls(self.store, calls, inventory, self._ids),
+            volumes=VolumeCalls(self.store, calls, inventory, self._ids, cluster.failover_troubles),
             transfers=transfers,
             objects=ObjectApi(
                 self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids

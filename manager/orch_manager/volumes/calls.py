@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
 from functools import partial
@@ -46,7 +46,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups.records import record_removal
 from orch_manager.volumes.inventory import VolumeInventory
-from orch_manager.volumes.listing import complete_listing, describe, list_lost
+from orch_manager.volumes.listing import add_failover_troubles, complete_listing, describe, list_lost
 from orch_model.access import privileges
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
@@ -55,7 +55,7 @@ from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VO
 from orch_model.volumes.policies import OFF, POLICY_LABELS
 from orch_model.volumes.protection import PROTECTING_LABELS, is_on_btrfs
 from orch_proto import defaults
-from orch_proto.control_pb2 import NodeResponse
+from orch_proto.control_pb2 import FailoverTrouble, NodeResponse
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
@@ -72,11 +72,19 @@ _COMPOSE_REPLACEMENT: Final = "com.docker.compose.replace"
 class VolumeCalls:
     """Keeps the store in sync as users create and remove volumes on nodes."""
 
-    def __init__(self, store: Store, calls: NodeCallClient, inventory: VolumeInventory, ids: IdSource) -> None:
+    def __init__(
+        self,
+        store: Store,
+        calls: NodeCallClient,
+        inventory: VolumeInventory,
+        ids: IdSource,
+        failover_troubles: Callable[[], Sequence[FailoverTrouble]],
+    ) -> None:
         self._store = store
         self._calls = calls
         self.inventory = inventory
         self._ids = ids
+        self._failover_troubles = failover_troubles
 
     async def send(self, call: NodeCall, nodes: Sequence[Node]) -> list[NodeResponse]:
         """Sends a call to nodes, and returns their responses.
@@ -178,6 +186,7 @@ class VolumeCalls:
                     unasked = []
                 work = partial(complete_listing, self._store, responses, unasked, call.volume_list.name)
                 await in_thread(self._store, work)
+                add_failover_troubles(responses, self._failover_troubles())
                 if only is None:
                     responses += await in_thread(self._store, partial(list_lost, self._store, call.volume_list.name))
             case "volume_create":

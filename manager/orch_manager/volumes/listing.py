@@ -12,7 +12,7 @@ from orch_model.backups.repositories import repository_of
 from orch_model.volumes.drivers import LOCAL, redact
 from orch_model.volumes.operations import ACTIVITIES
 from orch_proto.backups_pb2 import BackupRecord
-from orch_proto.control_pb2 import NodeResponse
+from orch_proto.control_pb2 import FailoverTrouble, NodeResponse
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Node, Operation, Service, Volume, VolumeCopy
 
@@ -85,6 +85,14 @@ def complete_listing(reader: StoreReader, responses: list[NodeResponse], unasked
     for response in responses:
         for volume in response.result.volume_list.volumes:
             describe(reader, response.node_id, volume)
+
+
+def add_failover_troubles(responses: Sequence[NodeResponse], troubles: Sequence[FailoverTrouble]) -> None:
+    """Notes in each listed copy why it would not fail over automatically, in place."""
+    reasons = {(trouble.node_id, trouble.volume): trouble.why for trouble in troubles}
+    for response in responses:
+        for volume in response.result.volume_list.volumes:
+            volume.failover_obstacle = reasons.get((response.node_id, volume.name), "")
 
 
 def list_lost(reader: StoreReader, name: str) -> list[NodeResponse]:

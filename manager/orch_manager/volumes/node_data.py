@@ -62,7 +62,7 @@ def apply_availability(transaction: Transaction, node: Node, spec: NodeSpec, *, 
         return []
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not force:
         return []
-    dependents = _dependent_services(transaction, node, for_good=False)
+    dependents = _dependent_services(transaction, node, is_removal=False)
     services = (service for name in sorted(dependents) for service in transaction.find(Service, name=name))
     unstopped = [service for service in services if not is_stopped(service)]
     displaced = {name_of(service): dependents[name_of(service)] for service in unstopped}
@@ -152,7 +152,7 @@ def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: boo
     """
     copies = [] if rejoin else [copy for copy in reader.find(VolumeCopy, node_id=node.id) if copy.state == CURRENT]
     lost = set() if rejoin else lost_volumes(reader, node)
-    dependents = _dependent_services(reader, node, for_good=True) if copies else {}
+    dependents = _dependent_services(reader, node, is_removal=True) if copies else {}
     if dependents and not force:
         advice = (
             f"bring the node back and run orch node drain --move-volumes {_name(node)}; if its host will join again, "
@@ -211,10 +211,10 @@ def _set_state(transaction: Transaction, copy: VolumeCopy, state: VolumeCopyStat
     transaction.update(edited)
 
 
-def _dependent_services(reader: StoreReader, node: Node, *, for_good: bool) -> dict[str, set[str]]:
+def _dependent_services(reader: StoreReader, node: Node, *, is_removal: bool) -> dict[str, set[str]]:
     """Returns the services that would lose access to their data without `node`.
 
-    The result maps each service's name to the names of its volumes on that node. `for_good` means that the node is
+    The result maps each service's name to the names of its volumes on that node. `is_removal` means that the node is
     removed rather than drained. Standalone containers then count too, and so do replicas that only a later request
     would start.
     """
@@ -226,7 +226,7 @@ def _dependent_services(reader: StoreReader, node: Node, *, for_good: bool) -> d
             continue
         if not stays_with_volumes(task.spec) and not needs_its_data(service):
             continue
-        if for_good or (not is_standalone(task) and may_run(reader, service, task.slot)):
+        if is_removal or (not is_standalone(task) and may_run(reader, service, task.slot)):
             found.setdefault(task.service_name, set()).update(current.intersection(local_volumes(task)))
     return found
 

@@ -28,7 +28,7 @@ BIND_MOUNT = 'task {container {mounts {type: MOUNT_TYPE_BIND source: "/srv/dumps
 SECOND_VOLUME = 'task {container {mounts {type: MOUNT_TYPE_VOLUME source: "logs" target: "/logs"}}}'
 ANY_COPY = "task {placement {ignore_volume_location: true}}"
 HOST_PORT = "endpoint {ports {published_port: 8080 target_port: 80 mode: PUBLISH_MODE_HOST}}"
-REFUSAL = "shop_web must keep working if this release fails.*once that release has succeeded"
+REFUSAL = "must keep working if this release fails.*service shop_web.*once that release has succeeded"
 
 
 def database(fields: str = "", **policies: Any) -> StackSpec:

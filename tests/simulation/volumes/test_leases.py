@@ -212,7 +212,8 @@ async def test_a_standby_that_is_too_old_is_not_promoted(harness: LeaseHarness) 
     assert "max_loss is 5m" in trouble(harness)
     harness.connect()
     await asyncio.sleep(3)
-    assert (harness.answers(), trouble(harness)) == (True, "")
+    assert harness.answers()
+    assert not any(each.is_due for each in harness.failovers.troubles)
 
 
 @pytest.mark.long

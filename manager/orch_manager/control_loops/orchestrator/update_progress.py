@@ -17,6 +17,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
 from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.state import task_states
+from orch_manager.state.volumes.copies import stays_with_volumes
 from orch_model.services.canary import awaits_promotion, has_canary
 from orch_model.services.modes import Slot, monitor_ms, progress_deadline_ms, slot_of
 from orch_model.services.readiness import overdue_failure_ms
@@ -65,6 +66,18 @@ def _failed_in_update(task: Task, config: UpdateConfig, service: Service) -> boo
     if not up_ms:
         return True  # The task never came up.
     return task.status.timestamp_unix_ms - up_ms <= max(monitor_ms(config), config.delay_ms)
+
+
+def _was_failing_when_lost(task: Task, context: ServiceContext) -> bool:
+    """Returns whether a task with local volumes was failing its first health checks when its node went down.
+
+    Its slot is down until the volumes have failed over. A second attempt on the standby would prolong that outage.
+    """
+    was_failing = not task.running_since_unix_ms and task.status.health.failing_streak > 0
+    if not was_failing or not stays_with_volumes(task.spec) or task_states.should_run(task):
+        return False
+    is_recent = task.meta.created_at_unix_ms >= context.service.rollout.update.started_at_unix_ms
+    return is_recent and not task_states.node_is_up(context.nodes.get(task.node_id))
 
 
 def up_since_ms(task: Task) -> int:
@@ -204,7 +217,11 @@ def _measure_slot(
         is_overdue = not waits_until(due_ms, context, decisions)
     # The failure of a sidecar fails the slot of its pod.
     members = [*attempts, *context.sidecar_tasks.get(slot, ())] if attempts else []
-    failures = [task for task in members if _failed_in_update(task, config, context.service)]
+    failures = [
+        task
+        for task in members
+        if _failed_in_update(task, config, context.service) or _was_failing_when_lost(task, context)
+    ]
     has_failed = is_overdue or bool(failures)
 
     # A global service's node that accepts no new task is skipped. The update only waits for an unreachable node.

@@ -52,9 +52,12 @@ async def fail_over(leader: LeaderParts, volume: str, snapshot_id: str) -> None:
         request.skip_move = skip_move
         planner = Planner(leader, request)
         plan = await planner.plan(plan_failover)
-        if plan.kind == Operation.KIND_FAILOVER and (found := await planner.read(obstacles, plan)):
-            raise FailedPrecondition(plan.what, found[0], f"to continue anyway: orch volume failover {volume}")
-        execute = execute_failover if plan.kind == Operation.KIND_FAILOVER else execute_move
+        is_promotion = plan.kind == Operation.KIND_FAILOVER
+        if is_promotion and (
+            why := await planner.read(planning.failover_obstacle, plan.volumes, plan.source, plan.target)
+        ):
+            raise FailedPrecondition(plan.what, why, f"to continue anyway: orch volume failover {volume}")
+        execute = execute_failover if is_promotion else execute_move
         run = await start_operation(planner, plan, execute)
         await run.wait()
 
@@ -175,8 +178,8 @@ async def _present_snapshot(planner: Planner, copies: Sequence[VolumeCopy]) -> V
     )
 
 
-def obstacles(reader: StoreReader, plan: Plan) -> list[str]:
-    """Returns why the tasks would still wait after a promotion. A person may accept that, but the leader does not."""
+def _waiting_reasons(reader: StoreReader, plan: Plan) -> list[str]:
+    """Returns why any task that mounts the volumes, even a job or a reader, would still wait after a promotion."""
     found = []
     try:
         planning.check_target(reader, plan)
@@ -189,7 +192,7 @@ def obstacles(reader: StoreReader, plan: Plan) -> list[str]:
 
 
 def _warnings(reader: StoreReader, plan: Plan) -> list[str]:
-    warnings = obstacles(reader, plan)
+    warnings = _waiting_reasons(reader, plan)
     source = node_name(reader, plan.source)
     warnings += [
         f"container {task.service_name} cannot leave {source}; afterwards, remove it and run it again"

@@ -18,8 +18,11 @@ from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import member_examples
 from orch_manager.state.volumes.copies import (
     CURRENT,
+    LOST,
+    copies_of,
     copy_on,
     current_copies,
+    is_replica,
     local_volumes,
     new_copy,
     node_name,
@@ -161,12 +164,12 @@ def names(tasks: Sequence[Task]) -> str:
 
 def writers(reader: StoreReader, volume: str, node_id: str) -> list[Task]:
     """Returns the tasks that can change a copy."""
-    return [
-        task
-        for task in mounting_tasks(reader, [volume], node_id)
-        for mount in task.spec.container.mounts
-        if not mount.read_only and expand(mount.source, task, NodeFacts("", "")) == volume
-    ]
+    return [task for task in mounting_tasks(reader, [volume], node_id) if _writes(task, volume)]
+
+
+def _writes(task: Task, volume: str) -> bool:
+    sources = (mount.source for mount in task.spec.container.mounts if not mount.read_only)
+    return any(expand(source, task, NodeFacts("", "")) == volume for source in sources)
 
 
 def has_file_system(reader: StoreReader, volume: str) -> bool:
@@ -322,12 +325,35 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
     tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
     if plan.kind == Operation.KIND_FAILOVER:
         tasks = _without_containers(tasks)
-    if not tasks:
-        return
-    (target,) = _node_infos(reader, [plan.target])
-    obstacle = _obstacle(_with_requirements(tasks), target)
-    if obstacle and not _suits_stable(reader, tasks, plan.target):
+    if obstacle := _placement_obstacle(reader, tasks, plan.target):
         raise FailedPrecondition(plan.what, *obstacle)
+
+
+def _placement_obstacle(reader: StoreReader, tasks: Sequence[Task], node_id: str) -> tuple[str, str] | None:
+    """Returns why some tasks could run on a node in neither their new nor their stable revision, and what to do."""
+    obstacle = _obstacle(_with_requirements(tasks), _node_infos(reader, [node_id])[0]) if tasks else None
+    return obstacle if obstacle and not _suits_stable(reader, tasks, node_id) else None
+
+
+def failover_obstacle(reader: StoreReader, volumes: Sequence[str], source: str, target: str) -> str:
+    """Returns why the services of a group could not start after a failover to `target`, or an empty string.
+
+    A job or a reader that would have to wait for another volume is no reason to keep the database down.
+    """
+    tasks = _without_containers(dependents(reader, volumes, source))
+    if obstacle := _placement_obstacle(reader, tasks, target):
+        return obstacle[0]
+
+    def stays_behind(name: str) -> bool:
+        copies = [copy for copy in copies_of(reader, name) if copy.state in (CURRENT, LOST)]
+        fails_over_too = any(copy.is_leased and copy.standby.node_id == target for copy in copies)
+        return bool(copies) and not fails_over_too and all(copy.node_id != target for copy in copies)
+
+    writing = (task for task in tasks if is_replica(task) and any(_writes(task, name) for name in volumes))
+    needed = {name for task in writing for each in member_examples(reader, task) for name in local_volumes(each)}
+    if left := ", ".join(filter(stays_behind, sorted(needed.difference(volumes)))):
+        return f"the same tasks also need {left}, which would not fail over to {node_name(reader, target)}"
+    return ""
 
 
 def _without_containers(tasks: Iterable[Task]) -> list[Task]:
@@ -422,7 +448,9 @@ def suitable_targets(
         raise FailedPrecondition(
             what, f"no node can take it: {why}", obstacles[0].advice if obstacles else "add a node"
         )
-    standbys = {(copy_on(reader, volume, source) or VolumeCopy()).standby.node_id for volume in volumes}
+    # The volumes that these tasks only read have groups of their own, but should fail over to the same node.
+    related = {*volumes, *(name for task, _ in tasks for name in local_volumes(task))} if for_standby else volumes
+    standbys = {(copy_on(reader, volume, source) or VolumeCopy()).standby.node_id for volume in related}
     return sorted((node_id for *_, node_id in sorted(found)), key=lambda node_id: node_id not in standbys)
 
 

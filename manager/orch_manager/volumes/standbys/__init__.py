@@ -1,1 +1,1 @@
-"""Keeps a recent snapshot of a volume on another node (decision 108)."""
+"""Replicates volumes asynchronously: keeps a recent snapshot of each on another node. See decision 108."""

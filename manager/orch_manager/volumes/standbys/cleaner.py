@@ -1,4 +1,4 @@
-"""The leader service that deletes the snapshots which nobody needs."""
+"""The leader service that deletes the snapshots that are no longer needed."""
 
 from __future__ import annotations
 
@@ -24,12 +24,16 @@ from orch_support.cancellation import CancellationGuard, TaskGroup
 
 _log = loggers.get("standbys")
 _PAUSE_S: Final = 0.2
-#: How often to look at snapshots that cannot be deleted yet, for example because a node is down.
+#: How often to retry the snapshots that cannot be deleted yet, for example because a node is down.
 _POLL_S: Final = 10.0
 
 
 class SnapshotCleaner:
-    """Only the nodes know which snapshots they have. They name the volumes when they attach, in their inventory."""
+    """Deletes old snapshots from the nodes.
+
+    The store records only the standby's snapshot. The cleaner learns of the others from the inventory that each node
+    sends when it connects, and from the transfers of this leader.
+    """
 
     def __init__(
         self, registry: SessionRegistry, broker: RelayBroker, calls: NodeCallClient, locks: SnapshotLocks
@@ -39,11 +43,11 @@ class SnapshotCleaner:
         self._broker = broker
         self._calls = calls
         self._locks = locks
-        #: By volume: the nodes that may have snapshots.
+        #: The IDs of the nodes that may have snapshots, by volume.
         self._nodes_by_volume: dict[str, set[str]] = {}
-        #: By node: the volumes to look at.
+        #: The volumes that await a cleanup, by node ID.
         self._due: dict[str, set[str]] = {}
-        #: By node and volume: when a user has removed it.
+        #: When a user removed each volume, by node ID and volume.
         self._removed_at_ms: dict[tuple[str, str], int] = {}
         #: The volumes of moves and failovers that have ended. A failed one can leave a snapshot on any node.
         self._transferred: set[str] = set()
@@ -56,14 +60,14 @@ class SnapshotCleaner:
         return self._nodes_by_volume.get(volume, ())
 
     def note(self, node_id: str, volumes: Iterable[str]) -> None:
-        """Notes that a node may have snapshots of some volumes."""
+        """Records that a node may have snapshots of some volumes, and schedules their cleanup."""
         for volume in volumes:
             self._nodes_by_volume.setdefault(volume, set()).add(node_id)
             self._due.setdefault(node_id, set()).add(volume)
             self._wake.set()
 
     def note_listed(self, node_id: str, volumes: Collection[str]) -> None:
-        """Works like `note` for a node's own words. It must not be able to fill the leader's memory."""
+        """Calls `note` for the volumes that a node reports, up to a limit that protects the leader's memory."""
         if volumes:
             known = sum(node_id in nodes for nodes in self._nodes_by_volume.values())
             self.note(node_id, [volume for volume in volumes if node_id in self.nodes_with_snapshots(volume)])
@@ -74,12 +78,12 @@ class SnapshotCleaner:
         self._wake.set()
 
     def review(self, volume: str) -> None:
-        """Has every node with snapshots of a volume looked at again."""
+        """Schedules a cleanup on every node that may have snapshots of a volume."""
         for node_id in list(self.nodes_with_snapshots(volume)):
             self.note(node_id, [volume])
 
     def delete_all(self, volume: str, node_ids: Iterable[str]) -> None:
-        """Deletes all snapshots that a volume has now on some of its nodes, because a user has removed the volume."""
+        """Schedules the deletion of a removed volume's snapshots on some nodes. Later snapshots are kept."""
         for node_id in list(node_ids):
             self._removed_at_ms[node_id, volume] = self._registry.clock.unix_ms()
             self.note(node_id, [volume])
@@ -117,7 +121,7 @@ class SnapshotCleaner:
                     self.note(response.node_id, [volume])
 
     async def _clean_node(self, node_id: str) -> None:
-        """Each node has a task of its own, so one that hangs holds up no other."""
+        """Cleans up the volumes that are due on one node. Each node has its own task, so a hang delays no other."""
         due = self._due[node_id]
         seen: set[str] = set()
         while volumes := due - seen:
@@ -131,14 +135,17 @@ class SnapshotCleaner:
                     due.discard(volume)
                     task = asyncio.create_task(self._clean(node_id, volume), name="snapshot-deletion")
                     self._locks.give_to(task, [volume])
-                    await asyncio.gather(task, return_exceptions=True)  # a move cancels it, and is noted afterwards
+                    await asyncio.gather(task, return_exceptions=True)  # A move may cancel it, and reschedules it.
                     self._wake.set()  # another node may wait for the lock
         if not due:
             del self._due[node_id]
         self._busy_nodes.discard(node_id)
 
     async def _clean(self, node_id: str, volume: str) -> None:
-        """A failure is made up for after the next snapshot, or when the node attaches again."""
+        """Deletes a volume's old snapshots on one node.
+
+        Errors are only logged, because the next snapshot or reconnect retries.
+        """
         streams = TransferStreams(self._registry, self._broker)
         try:
             with CancellationGuard():

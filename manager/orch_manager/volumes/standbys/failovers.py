@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.leases import Leases, has_failover
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import volumes_of_records
 from orch_manager.state.volumes.copies import copies_of, copy_on, node_name
-from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers, has_standby, policies_of
+from orch_manager.state.volumes.fencing import unfenceable_volumes
+from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers, has_standby
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.volumes.groups import VolumeGroup
@@ -29,20 +31,31 @@ from orch_support.units import format_duration_ms
 _log = loggers.get("leases")
 #: How often the leases are examined between two renewals.
 _CHECKS_PER_RENEWAL: Final = 2
+#: How often the checks of a failover run for healthy nodes. With very many volumes, the pause grows to this multiple of
+#: the time that the checks took.
+_PREDICTION_PERIOD_S: Final = 5.0
+_PREDICTION_REST: Final = 20
 
 
-def refusal_reason(reader: StoreReader, group: VolumeGroup, copies: Sequence[VolumeCopy], ended_unix_ms: int) -> str:
-    """Returns why a person must decide on a group whose leases ended no later than a time, or an empty string."""
-    for copy in copies:
-        if why := _copy_refusal(reader, copy):
-            return why
+class PlacementCheck(Protocol):
+    """The signature of `failover_obstacle`, which is passed in because `operations` imports this package."""
+
+    def __call__(self, reader: StoreReader, volumes: Sequence[str], source: str, target: str, /) -> str:
+        """Returns why the services of a group could not start on the standby's node, or an empty string."""
+
+
+def refusal_reason(reader: StoreReader, group: VolumeGroup, ended_unix_ms: int) -> str:
+    """Returns why a group must not fail over automatically if its leases end at a time, or an empty string."""
+    for copy in group.copies:
+        if not has_failover(reader, copy):
+            return f"{copy.volume} is in the same group, and has no failover"
     standby = group.standby
     target = reader.get(Node, standby.node_id)
     if not standby.snapshot_id or target is None:
         return "it has no standby"
     if not node_is_up(target):
         return f"its standby is on {node_name(reader, target.id)}, which is down"
-    allowed_ms = min(policies_of(reader, copy.volume).failover.max_loss_ms for copy in copies)
+    allowed_ms = min(each.failover.max_loss_ms for each in group.policies)
     loss_ms = ended_unix_ms - standby.taken_at_unix_ms
     if loss_ms > allowed_ms and not standby.is_final:
         return (
@@ -52,9 +65,8 @@ def refusal_reason(reader: StoreReader, group: VolumeGroup, copies: Sequence[Vol
     return ""
 
 
-def _copy_refusal(reader: StoreReader, copy: VolumeCopy) -> str:
-    if not has_failover(reader, copy):
-        return f"{copy.volume} is mounted with it, and has no failover"
+def _lease_refusal(reader: StoreReader, copy: VolumeCopy) -> str:
+    """Returns why the tasks of a copy on a silent node cannot be assumed to be fenced, or an empty string."""
     if not copy.is_leased:
         node = node_name(reader, copy.node_id)
         return f"{node} had no lease for {copy.volume} when it was last heard, so its tasks may still be serving"
@@ -68,15 +80,22 @@ class AutomaticFailovers:
         store: the cluster state.
         leases: knows when each lease ends.
         fail_over: switches a volume's group to a snapshot, given the volume's name and the snapshot's ID.
+        placement_check: says why the tasks could not start after a failover. The failover runs the same check.
         clock: the time source.
     """
 
     def __init__(
-        self, store: Store, leases: Leases, fail_over: Callable[[str, str], Awaitable[object]], clock: Clock
+        self,
+        store: Store,
+        leases: Leases,
+        fail_over: Callable[[str, str], Awaitable[object]],
+        placement_check: PlacementCheck,
+        clock: Clock,
     ) -> None:
         self._store = store
         self._leases = leases
         self._fail_over = fail_over
+        self._placement_check = placement_check
         self._clock = clock
         #: The volumes that would not fail over now. It is replaced, never changed, so threads may read it.
         self.troubles: Sequence[FailoverTrouble] = ()
@@ -84,6 +103,9 @@ class AutomaticFailovers:
         #: Why the last attempt failed, and since when each copy has lacked a lease, by the copy's ID.
         self._failures: dict[str, str] = {}
         self._unleased_since_s: dict[str, float] = {}
+        #: What would prevent each volume's failover if its node died now, and when to work that out again.
+        self._predicted: dict[str, str] = {}
+        self._prediction_due_s = 0.0
 
     async def run(self) -> None:
         """Runs until cancelled. Without a volume that has `failover`, it only waits for one."""
@@ -102,6 +124,7 @@ class AutomaticFailovers:
             self._running.clear()
             self._failures.clear()
             self._unleased_since_s.clear()
+            self._predicted, self._prediction_due_s = {}, 0.0
 
     def _copies(self, records: Sequence[Volume]) -> list[VolumeCopy]:
         volumes = volumes_of_records(self._store, *records)
@@ -110,25 +133,67 @@ class AutomaticFailovers:
     async def _examine(self, records: Sequence[Volume], tasks: TaskGroup) -> None:
         """A team can have thousands of copies, so they share the event loop. `_decide` reads each of them again."""
         copies = await self._store.read_in_thread("", partial(self._copies, records)) if records else []
+        if copies and self._prediction_due_s <= self._clock.monotonic_s():
+            self._leases.unfenceable = await self._store.read_in_thread("", partial(unfenceable_volumes, self._store))
+            self._prediction_due_s = math.inf
+            tasks.create_task(self._predict([copy.volume for copy in copies]), name="failover-checks")
         now_s = self._clock.monotonic_s()
         since_s = self._unleased_since_s
         self._unleased_since_s = {copy.id: since_s.get(copy.id, now_s) for copy in copies if not copy.is_leased}
         ended = {copy.id for copy in copies if copy.is_leased and not self._leases.wait_s([copy])}
         self._failures = {key: why for key, why in self._failures.items() if key in ended}
-        for copy in {copy.node_id: copy for copy in copies if not copy.is_leased}.values():
+        for copy in {copy.node_id: copy for copy in copies if self._awaits_lease(copy)}.values():
             self._leases.offer(copy)  # one prompt covers all copies of a node
         troubles = []
         decided: dict[str, str] = {}
         for copy in copies:
             await asyncio.sleep(0)
             is_silent = copy.id in ended or (not copy.is_leased and not self._is_up(copy))
-            why = await self._start_failover(copy, tasks, decided) if is_silent else self._why_unleased(copy, now_s)
+            why = self._leases.fencing_problem(copy.volume)
+            if not why and is_silent:
+                why = await self._start_failover(copy, tasks, decided)
+            elif not why:
+                why = self._why_unleased(copy, now_s) or self._predicted.get(copy.volume, "")
             if why:
                 trouble = FailoverTrouble(volume=copy.volume, node_id=copy.node_id, why=why, is_due=is_silent)
                 trouble.has_lease_ended = copy.id in ended
                 trouble.standby_node_id = copy.standby.node_id if has_standby(self._store, copy) else ""
                 troubles.append(trouble)
         self.troubles = troubles
+
+    async def _predict(self, volumes: Sequence[str]) -> None:
+        """Runs the checks of a failover for each group, so that status can warn while the node is still healthy."""
+        started_s = self._clock.monotonic_s()
+        predicted: dict[str, str] = {}
+        try:
+            for volume in volumes:
+                if volume not in predicted:
+                    with suppress(OrchError), CancellationGuard():  # The volume has changed since it was listed.
+                        predicted |= await self._predict_group(volume)
+        except Exception as error:  # A faulty check must not stop the real failovers.
+            _log.exception("volume.failover_check_crashed", error)
+        self._predicted = predicted
+        now_s = self._clock.monotonic_s()
+        self._prediction_due_s = now_s + max(_PREDICTION_PERIOD_S, _PREDICTION_REST * (now_s - started_s))
+
+    async def _predict_group(self, volume: str) -> dict[str, str]:
+        group = await self._store.read_in_thread("failover checks", partial(group_of, self._store, volume))
+        if not group.standby.snapshot_id:
+            return dict.fromkeys(group.volumes, "")  # Status reports a missing standby as a problem of its own.
+        why = self._refusal(group)
+        if not why:
+            check = partial(self._placement_check, self._store, group.volumes, group.node_id, group.standby.node_id)
+            why = await self._store.read_in_thread("failover checks", check)
+        return dict.fromkeys(group.volumes, why)
+
+    def _refusal(self, group: VolumeGroup) -> str:
+        """Returns why a group must not fail over automatically if its leases are not renewed again."""
+        now_s = self._clock.monotonic_s()
+        ended_s = max((self._leases.ends_s(copy) for copy in group.copies if copy.is_leased), default=now_s)
+        return refusal_reason(self._store, group, self._clock.unix_ms() - round(1000 * (now_s - ended_s)))
+
+    def _awaits_lease(self, copy: VolumeCopy) -> bool:
+        return not copy.is_leased and not self._leases.fencing_problem(copy.volume)
 
     def _is_up(self, copy: VolumeCopy) -> bool:
         return node_is_up(self._store.get(Node, copy.node_id))
@@ -168,9 +233,8 @@ class AutomaticFailovers:
         leased = [copy for copy in copies if copy.is_leased]
         if self._leases.wait_s(leased):
             return False, ""
-        now_s = self._clock.monotonic_s()
-        ended_s = max(map(self._leases.ends_s, leased), default=now_s)
-        why = refusal_reason(self._store, group, copies, self._clock.unix_ms() - round(1000 * (now_s - ended_s)))
+        lease_refusals = (_lease_refusal(self._store, copy) for copy in copies if has_failover(self._store, copy))
+        why = next(filter(None, lease_refusals), "") or self._refusal(group)
         return not why, why
 
     async def _attempt(self, copy: VolumeCopy, group: VolumeGroup) -> None:

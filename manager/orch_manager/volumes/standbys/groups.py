@@ -1,4 +1,4 @@
-"""Finds the volumes that share one standby, and records that standby."""
+"""Finds the volumes that share one standby, and stores the result of sending their snapshot."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def group_of(reader: StoreReader, volume: str) -> VolumeGroup:
 
 
 def record_standby(transaction: Transaction, group: VolumeGroup, standby: VolumeStandby) -> None:
-    """Records a snapshot that has arrived.
+    """Stores a snapshot that has reached the standby's node as the standby of each copy in a group.
 
     Raises:
         FailedPrecondition: a copy is locked, or has been replaced since the group was read.
@@ -53,9 +53,9 @@ def record_standby(transaction: Transaction, group: VolumeGroup, standby: Volume
 
 
 def record_failure(transaction: Transaction, group: VolumeGroup, failure: LastingFailure) -> None:
-    """Records why an attempt has failed, unless the copies are locked or replaced.
+    """Stores why a group's snapshot could not be sent, unless its copies are locked or have been replaced.
 
-    The last snapshot stays on record.
+    The last good snapshot stays on record.
     """
     if not group.is_current(transaction):
         return

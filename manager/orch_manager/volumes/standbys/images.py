@@ -1,6 +1,6 @@
-"""Has the node of a standby fetch the images of the volume's tasks, so that a failover needs no registry.
+"""Makes a standby's node fetch the images of the volume's tasks, so that a failover needs no registry.
 
-Its garbage collection keeps them, like every image of a service or its rollback (`relay/images_in_use.py`).
+The node's garbage collection keeps them, like all images of services and their rollbacks (`relay/images_in_use.py`).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def images_of(reader: StoreReader, group: VolumeGroup) -> frozenset[UsedImage]:
 
 
 class StandbyImages:
-    """Fetches images beside the snapshots, which must not wait for a registry. It lasts as long as `tasks`."""
+    """Fetches images in background tasks of the group `tasks`, so that snapshots never wait for a registry."""
 
     def __init__(self, registry: SessionRegistry, copies: ImageCopies, tasks: TaskGroup) -> None:
         self._registry = registry
@@ -64,7 +64,7 @@ class StandbyImages:
         self._clock = registry.clock
         self._tasks = tasks
         self._permits = asyncio.Semaphore(defaults.STANDBY_SENDS)
-        #: By node and image: when to ask again. Infinite while a node fetches it.
+        #: When to check each node and image again. Infinite while the node is fetching the image.
         self._due_s: dict[tuple[str, UsedImage], float] = {}
         self._failures: dict[tuple[str, UsedImage], LastingFailure] = {}
 
@@ -82,7 +82,7 @@ class StandbyImages:
             self._failures.pop(key, None)
 
     def failure(self, node_id: str, images: Iterable[UsedImage]) -> LastingFailure | None:
-        """Returns why a node lacks one of the images, if its last attempt has failed."""
+        """Returns why a node lacks one of the images, or None if no attempt to fetch them has failed."""
         failures = filter(None, (self._failures.get((node_id, image)) for image in images))
         return min(failures, key=lambda failure: failure.why, default=None)
 
@@ -100,7 +100,7 @@ class StandbyImages:
             wait_ms = defaults.IMAGE_COPIES_CHECK_MS
         except OrchError as error:
             if session is None or self._registry.sessions.get(node_id) is not session:
-                self._due_s[key] = self._clock.monotonic_s()  # a node that restarts says nothing about its images
+                self._due_s[key] = self._clock.monotonic_s()  # The node has reconnected, so try again at once.
                 return
             _log.warning("standby.image_failed", image=image.name, node=node_id, reason=error)
             why = f"{node_name(self._reader, node_id)} lacks the image {image.name}: {error.why or error.what}"

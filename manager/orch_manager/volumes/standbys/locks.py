@@ -25,7 +25,7 @@ class SnapshotLocks:
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
         self._background: dict[str, asyncio.Task[None]] = {}
-        #: Receives the volumes of each move or failover that ends.
+        #: Called with the volumes of each move or failover that ends.
         self.on_release: Callable[[Collection[str]], None] = lambda _volumes: None
 
     @asynccontextmanager
@@ -39,21 +39,21 @@ class SnapshotLocks:
             self.on_release(volumes)
 
     def interrupt(self, volumes: Collection[str]) -> set[asyncio.Task[None]]:
-        """Cancels the leader's own work with the volumes, and returns its tasks."""
+        """Cancels the background tasks that send or delete the volumes' snapshots, and returns those tasks."""
         tasks = {self._background[volume] for volume in volumes if volume in self._background}
         for task in tasks:
             task.cancel()
         return tasks
 
     def are_free(self, volumes: Collection[str]) -> bool:
-        """Returns whether nothing works with the volumes' snapshots."""
+        """Returns whether no background task or operation is using the volumes' snapshots."""
         operations = (each for volume in volumes for each in self._reader.find(Operation, locks=volume))
         return self._background.keys().isdisjoint(volumes) and all(
             each.kind not in _SNAPSHOT_KINDS for each in operations
         )
 
     def give_to(self, task: asyncio.Task[None], volumes: Collection[str]) -> None:
-        """Locks free volumes until a task of the leader ends. `take_over` cancels that task."""
+        """Locks free volumes until a background task ends. `take_over` cancels that task."""
         self._background.update(dict.fromkeys(volumes, task))
         task.add_done_callback(partial(self._free, volumes))
 

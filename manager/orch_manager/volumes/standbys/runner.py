@@ -1,4 +1,4 @@
-"""The leader service that keeps each standby within its period."""
+"""The leader service that sends each group's snapshots to its standby node, as often as `standby` asks."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ from orch_support import loggers
 from orch_support.cancellation import CancellationGuard, TaskGroup
 
 _log = loggers.get("standbys")
-#: The least time between two looks at the copies.
+#: The shortest time between two surveys of the copies.
 _PAUSE_S: Final = 0.2
-#: The most while there are any, in case the clock is set.
+#: The longest time between two surveys, in case the system clock is changed.
 _IDLE_S: Final = 30.0
 
 
 class SuitableNodes(Protocol):
-    """Works like `suitable_targets`."""
+    """The signature of `suitable_targets`, which is passed in because `operations` imports this package."""
 
     def __call__(
         self, reader: StoreReader, what: str, volumes: Collection[str], source: str, /, *, needs_room: bool
     ) -> list[str]:
-        """Returns the nodes that could have the standby, the best first."""
+        """Returns the IDs of the nodes that could have the standby, best first."""
 
 
 @dataclass(frozen=True, slots=True)
 class StandbyParts:
-    """What the service uses."""
+    """The parts of the leader that the standby service depends on."""
 
     registry: SessionRegistry
     broker: RelayBroker
@@ -72,12 +72,12 @@ class StandbyParts:
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """What a group needs."""
+    """A group whose snapshot is due, with the nodes that could receive it."""
 
     group: VolumeGroup
     #: The nodes that could have its standby, or why there is none.
     suitable: list[str] | OrchError
-    #: The node that has its standby, or that of one of its volumes.
+    #: The node that has the newest standby of any of the group's volumes.
     current: str
     images: frozenset[UsedImage]
     is_on_btrfs: bool
@@ -86,7 +86,7 @@ class _Plan:
 
 
 async def keep_standbys(parts: StandbyParts) -> None:
-    """Runs while this manager leads. A new leader finds in the records what is due."""
+    """Keeps the standbys up to date while this manager leads. A new leader finds what is due in the store."""
     async with TaskGroup() as tasks:
         tasks.create_task(parts.cleaner.run(), name="snapshot-cleaner")
         await _Runner(parts, tasks).run()
@@ -99,15 +99,15 @@ class _Runner:
         self._clock = parts.registry.clock
         self._tasks = tasks
         self._images = StandbyImages(parts.registry, parts.image_copies, tasks)
-        #: First copies have their own concurrency limits, so that they hold up no increment.
+        #: Full copies have their own concurrency limits, so that they never delay an increment.
         self._first_copy_limits, self._increment_limits = _ConcurrencyLimits(), _ConcurrencyLimits()
         #: The IDs of the copies on btrfs or with a standby.
         self._copy_ids: set[str] = set()
-        #: By volume. Those of a group share one.
+        #: The attempts by volume. The volumes of a group share one object.
         self._attempts: dict[str, Attempts] = {}
         #: The volumes whose services or nodes have changed, so that the standby's node may no longer be eligible.
         self._changed: set[str] = set()
-        #: What `_note_changes` has not seen yet: the starts of the volume names in mounts, and IDs of nodes.
+        #: The input of `_note_changes`: the volume names of changed services up to any placeholder, and node IDs.
         self._changed_sources: set[str] = set()
         self._changed_nodes: set[str] = set()
         #: The nodes that `_clear` is asking.
@@ -162,7 +162,7 @@ class _Runner:
             if _is_followed(event.new):
                 self._copy_ids.add(event.object_id)
             volume = _volume_of(event.object_id)
-            if _ends_its_data(event):
+            if _ends_current_copy(event):
                 self._parts.locks.interrupt([volume])
                 self._attempts.pop(volume, None)
             self._parts.cleaner.review(volume)
@@ -172,7 +172,7 @@ class _Runner:
             self._changed_nodes.add(event.object_id)
 
     def _note_changes(self) -> None:
-        """Adds the volumes whose standby may be affected by the changed services and nodes, or may now work."""
+        """Marks the volumes whose standby node must be chosen again, because services or nodes have changed."""
         prefixes, nodes = tuple(self._changed_sources), self._changed_nodes
         self._changed_sources, self._changed_nodes = set(), set()
         if not prefixes and not nodes:
@@ -182,7 +182,7 @@ class _Runner:
                 self._changed.add(copy.volume)
 
     async def _start_due(self) -> float:
-        """Starts what is due, and returns the seconds until more is."""
+        """Starts the snapshots that are due, and returns the seconds until the next one is."""
         self._note_changes()
         leads_ms = {volume: attempts.duration_ms for volume, attempts in self._attempts.items()}
         due_ms, unwanted = await self._store.read_in_thread("", partial(self._survey, list(self._copy_ids), leads_ms))
@@ -206,7 +206,7 @@ class _Runner:
         return wait_s
 
     def _start_clearing(self, copy_ids: Collection[str]) -> None:
-        """Each node has a task of its own, so one that does not answer holds up no snapshot."""
+        """Starts to drop the standbys of some copies. Each node has its own task, so a hang delays no snapshot."""
         by_node = defaultdict(list)
         for copy_id in copy_ids:
             by_node[copy_id.partition("/")[0]].append(copy_id)
@@ -215,7 +215,7 @@ class _Runner:
             self._tasks.create_task(self._clear(node_id, by_node[node_id]), name="standby-removal")
 
     async def _clear(self, node_id: str, copy_ids: Collection[str]) -> None:
-        """Removes the standbys of a node's copies from the record. A later survey makes up for a failure."""
+        """Removes the standbys of a node's copies from the store. After an error, the next survey retries."""
         try:
             with CancellationGuard():
                 if on_disk := [copy_id for copy_id in copy_ids if await self._is_on_disk(copy_id)]:
@@ -227,7 +227,10 @@ class _Runner:
         self._clearing.discard(node_id)
 
     async def _is_on_disk(self, copy_id: str) -> bool:
-        """Asks a copy's node. One that is up may have lost its pool, and the standby is then all that is left."""
+        """Returns whether a copy's node still finds its data.
+
+        A node that is up may have lost its pool, and the standby is then the only data left.
+        """
         node_id, _, volume = copy_id.partition("/")
         try:
             listing = await self._parts.calls.ask(node_id, NodeCall(volume_list=VolumeListCall(name=volume)))
@@ -240,7 +243,7 @@ class _Runner:
         now_ms = self._clock.unix_ms()
         copies = list(filter(None, (self._store.get(VolumeCopy, each) for each in copy_ids)))
         times = ((copy, schedule.due_ms(self._store, copy, now_ms, leads_ms.get(copy.volume, 0))) for copy in copies)
-        unwanted = [copy.id for copy in copies if schedule.has_lost_its_key(self._store, copy)]
+        unwanted = [copy.id for copy in copies if schedule.is_standby_unwanted(self._store, copy)]
         return {copy.volume: due_ms for copy, due_ms in times if due_ms is not None}, unwanted
 
     def _plan(self, volume: str) -> _Plan:
@@ -259,7 +262,10 @@ class _Runner:
         return _Plan(group, suitable, standby.node_id, images_of(reader, group), is_on_btrfs, placement_failure)
 
     def _suitable_nodes(self, group: VolumeGroup) -> tuple[list[str], LastingFailure | None]:
-        """Falls back to nodes without room for the tasks. Room can be made after an outage, but a standby cannot."""
+        """Returns the nodes that could have a group's standby, and a warning if none has room for the tasks.
+
+        A node without room is better than none: room can still be made after an outage, but a standby cannot.
+        """
         find = partial(self._parts.suitable_nodes, self._store, _what(group), group.volumes, group.node_id)
         try:
             return find(needs_room=True), None
@@ -268,7 +274,7 @@ class _Runner:
             return find(needs_room=False), LastingFailure(why=error.why[: defaults.EVENT_OUTPUT_BYTES], advice=advice)
 
     async def _start(self, volume: str, *, is_due: bool) -> Collection[str]:
-        """Starts a snapshot if a volume's group needs one. Returns the volumes that it has looked at."""
+        """Starts a snapshot if a volume's group is due or needs another standby node. Returns the group's volumes."""
         self._changed.discard(volume)
         try:
             plan = await self._store.read_in_thread("", partial(self._plan, volume))
@@ -284,7 +290,7 @@ class _Runner:
         target = ""
         if not isinstance(plan.suitable, OrchError):
             given_up = attempts.given_up(self._clock.unix_ms())
-            # A node's word alone must not make it the standby, which gets all the data.
+            # A standby gets all the data, so a node must not attract it by merely claiming to have snapshots.
             copies = filter(
                 None, (copy_on(self._store, volume, each) for each in self._parts.cleaner.nodes_with_snapshots(volume))
             )
@@ -317,7 +323,7 @@ class _Runner:
         self._wake.set()
 
     async def _send(self, plan: _Plan, target: str, attempts: Attempts) -> OrchError | None:
-        """Sends a snapshot and records it, or returns what went wrong on a node."""
+        """Sends a snapshot and stores it as the standby. Returns the error if a node has failed."""
         group = plan.group
         is_first = target != group.standby.node_id or attempts.in_full
         streams = TransferStreams(self._parts.registry, self._parts.broker)
@@ -363,7 +369,7 @@ class _Runner:
 
 
 class _ConcurrencyLimits:
-    """Limits the snapshots on their way. A node that is slow at either end cannot take all permits of another."""
+    """Limits the concurrent transfers of snapshots, so that one slow node cannot use up the permits of the others."""
 
     def __init__(self) -> None:
         per_node = defaults.STANDBY_SENDS_PER_NODE
@@ -382,8 +388,8 @@ def _is_followed(item: object) -> bool:
     return isinstance(item, VolumeCopy) and (item.is_subvolume or item.HasField("standby"))
 
 
-def _ends_its_data(event: Event) -> bool:
-    """Returns whether a current copy has been removed, lost or replaced. Its snapshot could not be recorded."""
+def _ends_current_copy(event: Event) -> bool:
+    """Returns whether an event removes, loses or replaces a current copy, so that its transfer is pointless."""
     old, new = event.old, event.new
     if not isinstance(old, VolumeCopy) or old.state != CURRENT:
         return False
@@ -404,7 +410,7 @@ def _what(group: VolumeGroup) -> str:
 
 def _clear_standbys(copy_ids: Collection[str], transaction: Transaction) -> None:
     for stored in filter(None, (transaction.get(VolumeCopy, each) for each in copy_ids)):
-        if transaction.has_room() and schedule.has_lost_its_key(transaction, stored):
+        if transaction.has_room() and schedule.is_standby_unwanted(transaction, stored):
             copy = copy_of(stored)
             copy.ClearField("standby")
             transaction.update(copy)

@@ -18,44 +18,44 @@ from orch_support.units import format_duration_ms
 
 @dataclass(slots=True)
 class Attempts:
-    """What the leader remembers of a group's attempts. A new leader starts without it."""
+    """The recent attempts to send a group's snapshot. They are kept in memory, so a new leader starts afresh."""
 
-    #: How long the last increment took. The next one starts that much earlier.
+    #: How long the last increment took. The next snapshot starts that much earlier.
     duration_ms: int = 0
-    #: The node of the last attempt. Empty if there was none to choose.
+    #: The node of the last attempt. Empty if no node was eligible.
     target: str = ""
     failures: int = 0
     retry_at_s: float = 0
-    #: A node has refused the last stream, so the next has no parent.
+    #: Whether to send a full copy next, because the node has refused the last increment.
     in_full: bool = False
-    #: By node: when its attempts began to fail, by the leader's clock. 0 if it should be replaced at once.
+    #: When each node began to fail, in Unix milliseconds. 0 if the node should be replaced at once.
     failing_since_ms: dict[str, int] = field(default_factory=dict)
 
     def add_failure(self, now_s: float, period_ms: int) -> None:
-        """Delays the next attempt."""
+        """Counts a failed attempt, and delays the next one with exponential backoff."""
         wait_ms = min(defaults.STANDBY_RETRY_MS << min(self.failures, 20), period_ms, defaults.STANDBY_REPLACE_MS)
         self.failures += 1
         self.retry_at_s = now_s + wait_ms / 1000
 
     def add_refusal(self, node_id: str, error: OrchError, now_ms: int) -> None:
-        """Notes that the receiving node has failed."""
+        """Records that the receiving node has failed. A node that lacks space is replaced at once."""
         if isinstance(error, ResourceExhausted):
             self.failing_since_ms[node_id] = 0
         elif isinstance(error, InvalidArgument) and not self.in_full:
-            self.in_full = True  # its parent may be damaged
+            self.in_full = True  # The snapshot on which the increment builds may be damaged.
         else:
             self.failing_since_ms.setdefault(node_id, now_ms)
 
     def given_up(self, now_ms: int) -> set[str]:
-        """Returns the nodes that have failed for too long."""
+        """Returns the nodes that have failed for so long that another node should get the standby."""
         limit_ms = now_ms - defaults.STANDBY_REPLACE_MS
         return {node_id for node_id, since_ms in self.failing_since_ms.items() if since_ms <= limit_ms}
 
 
 def due_ms(reader: StoreReader, copy: VolumeCopy, now_ms: int, lead_ms: int) -> int | None:
-    """Returns when a copy needs a snapshot, or None if it cannot have one as things are.
+    """Returns when a copy's next snapshot is due, in Unix milliseconds, or None if it cannot have one now.
 
-    `lead_ms` is how long that is expected to take.
+    `lead_ms` is how long sending the snapshot is expected to take.
     """
     period_ms = policies_of(reader, copy.volume).standby_ms
     if not period_ms or not copy.is_subvolume or not is_available(reader, copy):
@@ -69,20 +69,23 @@ def due_ms(reader: StoreReader, copy: VolumeCopy, now_ms: int, lead_ms: int) -> 
 
 
 def is_available(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a copy alone has the volume's data, is not locked, and its node is not down or leaving."""
+    """Returns whether a copy is the only usable one, is not locked, and is on a node that is up and not stopping."""
     node = reader.get(Node, copy.node_id)
     is_alone = [each.id for each in usable_copies(reader, copy.volume)] == [copy.id]
     is_running = node is not None and node_is_up(node) and not node.description.stop_reason
     return is_alone and is_running and not copy.HasField("lock")
 
 
-def has_lost_its_key(reader: StoreReader, copy: VolumeCopy) -> bool:
-    """Returns whether a copy's standby is no longer wanted. While its node is down, that may be all there is."""
+def is_standby_unwanted(reader: StoreReader, copy: VolumeCopy) -> bool:
+    """Returns whether a copy's standby may be dropped, because the volume no longer has a `standby` policy.
+
+    The standby is kept while the copy is unavailable, since it may then be the only data left.
+    """
     return copy.HasField("standby") and not policies_of(reader, copy.volume).standby_ms and is_available(reader, copy)
 
 
 def require_no_outage(reader: StoreReader, what: str, standby: VolumeStandby, now_ms: int) -> None:
-    """Waits out a short outage of the standby's node, because a new standby needs a full copy.
+    """Keeps the standby on its node during a short outage, because another node would need a full copy.
 
     Raises:
         FailedPrecondition: the node takes no tasks for now, and its standby has not been failing for long.
@@ -99,7 +102,10 @@ def require_no_outage(reader: StoreReader, what: str, standby: VolumeStandby, no
 def choose_node(
     suitable: Sequence[str], current: str, nodes_with_snapshots: Collection[str], given_up: Collection[str]
 ) -> str:
-    """Returns the node for the next snapshot: the current one, or one that may have a parent, or the first."""
+    """Returns the node for the next snapshot.
+
+    The current standby node is preferred, and then a node with older snapshots, because both need only an increment.
+    """
     return min(
         suitable, key=lambda node_id: (node_id in given_up, node_id != current, node_id not in nodes_with_snapshots)
     )

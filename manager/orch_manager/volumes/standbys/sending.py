@@ -1,4 +1,4 @@
-"""The leader's end of `SnapshotCall`: gets a snapshot from one node to another, and lists and deletes snapshots."""
+"""Sends a snapshot from one node to another, and lists and deletes snapshots: the leader's side of `SnapshotCall`."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ async def send_snapshot(
     in_full: bool = False,
     deletes: bool = True,
 ) -> VolumeStandby:
-    """Takes a snapshot of a group, and returns when it is on the disk of node `target`. It records nothing.
+    """Takes a snapshot of a group and sends it to the node `target`. Returns the new standby, without storing it.
 
-    Nothing else may be working with the volumes' snapshots. The source then has the snapshot too. It deletes those that
-    are neither recorded nor the parent, so failed attempts do not pile up.
+    Nothing else may be using the volumes' snapshots. The source keeps the new snapshot, the recorded one and the parent
+    of the increment. It deletes its other snapshots, so that failed attempts do not pile up.
 
     Args:
-        streams: those of the caller's transfer.
+        streams: the relay streams of the caller's operation.
         group: the copies. They may be locked, and their tasks may run or not.
         target: the ID of the receiving node.
         what: the first part of error messages.
-        in_full: use no parent.
-        deletes: False if another copy of these volumes is on its way, and needs its snapshots.
+        in_full: whether to send a full copy instead of an increment.
+        deletes: False to keep the source's old snapshots, because a concurrent move needs them.
 
     Raises:
         OrchError: a node is unreachable or refuses. Later failures end the whole transfer.
@@ -81,7 +81,10 @@ async def send_snapshot(
 
 
 async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, volume: str, target: str) -> None:
-    """Keeps a volume's standby within its period until cancelled, while a move to a third node has the lock."""
+    """Keeps a volume's standby up to date until it is cancelled.
+
+    A long move to a third node holds the snapshot lock, so the usual background service cannot do that.
+    """
     store, what = registry.store, f"cannot update the standby of {volume}"
     # Only the snapshots of this loop are deleted. An earlier one may be the parent of the move's.
     own: set[str] = set()
@@ -109,7 +112,7 @@ async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, vo
 async def list_snapshots(
     streams: TransferStreams, what: str, node_id: str, volumes: Collection[str]
 ) -> dict[str, set[str]]:
-    """Returns the IDs of each volume's snapshots on a node, without those that no leader has named."""
+    """Returns the IDs of each volume's snapshots on a node. Snapshots that orch did not create are left out."""
     call = SnapshotCall(step=SnapshotCall.STEP_LIST, snapshots=[VolumeSnapshot(volume=each) for each in volumes])
     found: dict[str, set[str]] = {volume: set() for volume in volumes}
     for snapshot in (await _ask(streams, what, node_id, call)).snapshots:
@@ -121,13 +124,16 @@ async def list_snapshots(
 async def delete_snapshots(
     streams: TransferStreams, what: str, node_id: str, ids: Mapping[str, Collection[str]]
 ) -> None:
-    """Deletes snapshots, given by volume. Each is named, so the late call of a former leader cannot hit a newer one."""
+    """Deletes snapshots on a node, given their IDs by volume.
+
+    Each snapshot is named explicitly, so a late call from a former leader cannot delete a newer one.
+    """
     if snapshots := [VolumeSnapshot(volume=volume, id=each) for volume in ids for each in sorted(ids[volume])]:
         await _ask(streams, what, node_id, SnapshotCall(step=SnapshotCall.STEP_DELETE, snapshots=snapshots))
 
 
 async def _measure(streams: TransferStreams, what: str, node_id: str, volumes: Collection[str]) -> int:
-    """Returns the size of some volumes, so that a target that is too small refuses them before it has filled up."""
+    """Returns the total size of some volumes, so that a target without enough space can refuse them in advance."""
     total_bytes = 0
     for volume in volumes:
         async with streams.open(what, node_id, RelayCall(volume_read=VolumeReadCall(name=volume))) as (_, report):

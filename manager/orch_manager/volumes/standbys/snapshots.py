@@ -24,18 +24,18 @@ class Origin(NamedTuple):
 
 
 def new_snapshot_id(origin: Origin, unique: str) -> str:
-    """Returns an ID that states a snapshot's origin and sorts by its time. `unique` is a new object ID."""
+    """Returns a snapshot ID that contains the origin, and sorts by time. `unique` is a new object ID."""
     return f"{origin.taken_at_unix_ms:013d}-{re.sub('[^0-9a-z]', '', unique)[-8:]}-{origin.node_id}"
 
 
 def origin_of(snapshot_id: str) -> Origin | None:
-    """Returns what an ID states, or None if `new_snapshot_id` has not made it."""
+    """Parses a snapshot ID. Returns None if it does not come from `new_snapshot_id`."""
     match = _ID.fullmatch(snapshot_id)
     return Origin(int(match[1]), match[2]) if match else None
 
 
 def outdated(reader: StoreReader, volume: str, node_id: str, snapshot_ids: Iterable[str]) -> list[str]:
-    """Returns those of a node's snapshots that are earlier states of a volume's usable copy, other than its standby."""
+    """Returns the snapshots on a node whose data the volume's current copy has superseded, except the standby's."""
     current = usable_copies(reader, volume)
     if len(current) != 1:
         return []
@@ -46,9 +46,10 @@ def outdated(reader: StoreReader, volume: str, node_id: str, snapshot_ids: Itera
 
 
 def unneeded(reader: StoreReader, volume: str, node_id: str, snapshot_ids: Iterable[str]) -> list[str]:
-    """Returns those of a node's snapshots that may be deleted now.
+    """Returns the snapshots on a node that may be deleted now.
 
-    One that is newer than the standby stays. Its record may still be written, or was lost in a restore of the managers.
+    A snapshot that is newer than the recorded standby is kept. Its record may be about to be written, or may have been
+    lost when the managers were restored from a backup.
     """
     if not is_safe_without_old_snapshots(reader, volume):
         return []
@@ -58,7 +59,7 @@ def unneeded(reader: StoreReader, volume: str, node_id: str, snapshot_ids: Itera
 
 
 def is_safe_without_old_snapshots(reader: StoreReader, volume: str) -> bool:
-    """Returns whether a volume's data is on a node that is up, and so is its standby if it should have one."""
+    """Returns whether a volume's current copy, and its standby if it needs one, are on nodes that are up."""
     copies = usable_copies(reader, volume)
     if len(copies) != 1 or copies[0].HasField("lock") or not _is_present(reader, copies[0].node_id):
         return False
@@ -68,10 +69,10 @@ def is_safe_without_old_snapshots(reader: StoreReader, volume: str) -> bool:
 
 
 def _is_accounted_for(reader: StoreReader, current: VolumeCopy, origin: Origin) -> bool:
-    """Returns whether the state knows what has become of the copy that a snapshot was taken of.
+    """Returns whether the store knows what became of the copy from which a snapshot was taken.
 
-    Managers that were restored from a backup may not know of a failover. If its node is gone too, the snapshots from
-    there are all that is left of the newest data.
+    Managers that were restored from a backup may not know of a later failover. If the node that took over is gone too,
+    its snapshots are all that is left of the newest data.
     """
     if _is_present(reader, origin.node_id) or origin.taken_at_unix_ms <= current.meta.created_at_unix_ms:
         return True

@@ -1,4 +1,4 @@
-"""Removes the old copy after a volume with a standby has moved. It would pin its blocks beside the snapshots."""
+"""Removes the stale copy after a volume with a standby has moved, because it would occupy disk space for ever."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _log = loggers.get("standbys")
 
 
 async def remove_stale_copies(store: Store, calls: NodeCallClient, volumes: Iterable[str]) -> None:
-    """Removes the stale subvolumes. A failure is made up for after the next snapshot.
+    """Removes the volumes' stale copies on btrfs. Errors are only logged, because the next snapshot retries.
 
-    The caller has the volumes' lock, and has just recorded a snapshot. So their data is on two other disks, or in a
-    snapshot beside them.
+    The caller must hold the volumes' snapshot lock, and have just recorded a snapshot. That proves that both the
+    current copy and its standby have the data.
     """
     for volume in volumes:
         for copy in copies_of(store, volume):

@@ -9,14 +9,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_manager.control_loops.orchestrator import rolling_update, slots
-from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired, SetPlacement
+from orch_manager.control_loops.orchestrator.decisions import (
+    Create,
+    Decisions,
+    ServiceContext,
+    SetDesired,
+    SetPlacement,
+)
+from orch_manager.control_loops.orchestrator.slot_table import Slots
+from orch_manager.control_loops.orchestrator.update_progress import measure
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.vacancies import not_restarted
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability
-from orch_proto.types_pb2 import CanaryStage, RestartCondition, RestartPolicy, UpdateState
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, CanaryStage, RestartCondition, RestartPolicy, UpdateState
 from support.rollouts import set_update_state
 
 NOW_MS = 1_000_000_000
@@ -301,3 +309,23 @@ def test_the_progress_deadline_of_a_replica_that_lacked_a_node_counts_from_its_p
     _, change = rolling_update.decide(ServiceContext(web, [hanging], nodes(), due_ms))
     assert change is not None
     assert change.step == rolling_update.UpdateStep.PAUSE
+
+
+@pytest.mark.parametrize(("failing_streak", "has_volume"), [(2, True), (0, True), (2, False)])
+def test_a_failing_revision_that_is_lost_with_its_node_is_not_tried_on_the_standby(
+    failing_streak: int, *, has_volume: bool
+) -> None:
+    """A revision that showed no sign of failing, or that can start elsewhere at once, gets another attempt."""
+    desired = service(1, revision=2)
+    desired.revision, desired.stable_revision = 2, 1
+    set_update_state(desired, UpdateState.UPDATE_STATE_UPDATING)
+    desired.rollout.update.started_at_unix_ms = NOW_MS - 20_000
+    lost = task("lost", 1, state=task_states.STARTING, desired=task_states.SHUTDOWN, node_id="down", revision=2)
+    lost.status.health.failing_streak = failing_streak
+    waiting = task("waiting", 1, state=task_states.PENDING, node_id="", revision=2)
+    for spec in (desired.spec.task, lost.spec, waiting.spec) if has_volume else ():
+        spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+    progress = measure(
+        Slots(ServiceContext(desired, [lost, waiting], nodes(), NOW_MS)), desired.spec.update, Decisions()
+    )
+    assert progress.failed == ([1] if failing_streak and has_volume else [])
