@@ -190,7 +190,7 @@ class Execution:
         while True:
             up = filter(self.planner.is_up, (plan.source, plan.target))
             using = await self.planner.read(planning.mounting_tasks, plan.volumes, *up)
-            if plan.snapshot_id:  # A failover needs nothing from the old tasks, and a failed disk can keep them alive.
+            if plan.kind == Operation.KIND_FAILOVER:  # A failed disk can keep the old tasks alive for ever.
                 source = self.store.get(Node, plan.source)
                 using = [task for task in using if not task_states.is_on_failed_pool(task, source)]
             if not using:

@@ -66,7 +66,8 @@ def take(transaction: Transaction, plan: Plan, operation_id: str, ids: IdSource)
     live = list(filter(task_states.should_run, mounting_tasks(transaction, plan.volumes, plan.source, plan.target)))
     if plan.replaces_data:
         live += rejected_tasks(transaction, plan.volumes, plan.source, transaction.now_unix_ms)
-    if plan.snapshot_id:  # A task that has crashed on the failed disk starts on the standby without a restart delay.
+    if plan.kind == Operation.KIND_FAILOVER:
+        # A task that has crashed on the failed disk starts on the standby without a restart delay.
         unplaced = unplaced_tasks(transaction, plan.volumes)
         live += [task for task in unplaced if task_states.is_delayed(task, transaction.now_unix_ms)]
     new_ids = {task.id: ids.new() for task in live}
