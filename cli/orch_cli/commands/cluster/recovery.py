@@ -146,15 +146,15 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
 
 
 async def _confirm_takeover(daemon: orch.Daemon, node: NodeInfoResponse, arguments: argparse.Namespace) -> None:
-    """Lets a worker restore its cluster only if no manager answers, and the user says that they are switched off."""
-    if node.role != NODE_ROLE_WORKER:
+    """Asks on a worker whether the managers are switched off. orchd refuses in any case while one of them answers."""
+    if node.role != NODE_ROLE_WORKER or arguments.yes:
         return
     await daemon.check_restore()
     question = (
         f"No manager answers at {', '.join(node.manager_addresses)}. If you restore the cluster, {_RESTORE_RISK}.\n"
         "Are the old managers switched off?"
     )
-    if not arguments.yes and not ask(question, _CANNOT_RESTORE, _RESTORE_RISK):
+    if not ask(question, _CANNOT_RESTORE, _RESTORE_RISK):
         raise CliError("the cluster was not restored")
 
 

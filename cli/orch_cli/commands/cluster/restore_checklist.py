@@ -68,13 +68,13 @@ def _node_steps(nodes: Sequence[Node]) -> Iterator[str]:
     """Yields the steps for the nodes that have not connected to the restored manager."""
     if not nodes:
         return
-    names = ", ".join(sorted(node.description.hostname for node in nodes))
+    names = sorted(node.description.hostname for node in nodes)
     minutes = defaults.RESTORED_NODE_GRACE_MS // 60_000
     yield (
-        f"Not connected yet: {names}. A node keeps its tasks if it rejoins within {minutes} minutes. "
+        f"Not connected yet: {', '.join(names)}. A node keeps its tasks if it rejoins within {minutes} minutes. "
         "Without leaving first, run on it the command from: orch cluster token worker"
     )
-    yield "Remove each of those nodes that is gone, and then restore its volumes: orch node rm --force NODE"
+    yield f"Remove those that are gone, so that their volumes can be restored: orch node rm --force {' '.join(names)}"
 
 
 def _volume_step(volume: LocalVolume, failures: Mapping[str, str]) -> str:
@@ -86,7 +86,8 @@ def _volume_step(volume: LocalVolume, failures: Mapping[str, str]) -> str:
     if volume.last_backup_unix_ms:
         moment = format_time(volume.last_backup_unix_ms)
         return f"Volume {name} was last backed up at {moment}. To use that backup: orch volume restore {name}"
-    return f"Volume {name} has no backup, so its tasks wait. Import it, or start them empty: orch volume rm {name}"
+    waiting = f"Volume {name} has no backup, so its tasks wait for orch volume import {name} FILE."
+    return f"{waiting} To start them without the data: orch volume rm {name}"
 
 
 def _service_steps(service: Service, nodes: Sequence[Node]) -> Iterator[str]:
