@@ -1,7 +1,7 @@
 """Time of `orch cluster restore --from` with eight small volumes, against the same cluster with one.
 
 Each volume belongs to a service of its own, and the target is a directory. The time runs from the start of the command
-until it exits. Each round restores on a new host.
+until it exits. Each round restores on a new host, which also has to fetch the services' image.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ volumes:
 
 def restore_times_s(volumes: int, rounds: int) -> list[float]:
     """Backs up a cluster with this many volumes, cuts its power, and returns the duration of each restore."""
-    with bench_playground() as playground:
+    with bench_playground(0, "--own-images") as playground:
         target = str(playground.folder / "target")
         key = playground.orch("backup", "target", "set", target).stdout
         for number in range(volumes):

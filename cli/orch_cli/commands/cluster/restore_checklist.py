@@ -5,6 +5,7 @@ Each step is checked against the restored cluster, so the list has only what app
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
 import orch
@@ -12,7 +13,7 @@ from orch_cli.commands.cluster.restored_data import absent_volumes
 from orch_cli.output.units import format_time
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.services.constraints import constraints_of, unmet_reason
+from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_global, is_standalone, is_stopped
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import defaults
@@ -39,8 +40,6 @@ async def remaining_steps(
     if cluster.spec.autolock:
         steps.append("Save the unlock key, which this manager needs after a restart: orch cluster unlock-key")
     steps += _node_steps([node for node in nodes if node.status.restored and node.id != node_id])
-    for volume in (await absent_volumes(client, node_id)).values():
-        steps.append(_volume_step(volume, failures))
     if has_lost_hosts:
         node_ids = {node.id for node in nodes}
         tasks = await client.tasks.list(brief=True)
@@ -54,6 +53,8 @@ async def remaining_steps(
             steps.append(f"Container {name} was lost with its node. Before you run it again: orch rm --force {name}")
         if any(service.spec.endpoint.routes for service in services):
             steps.append("Point DNS away from the lost hosts, for the host names in: orch route ls")
+    for volume in (await absent_volumes(client, node_id)).values():
+        steps.append(_volume_step(volume, failures))
     for stack in sorted({each.spec.annotations.labels[NAMESPACE_LABEL] for each in services if is_stopped(each)}):
         steps.append(f"Stack {stack} had stopped services at the backup. To start them: orch stack start {stack}")
     if await client.cluster.users():
@@ -93,8 +94,10 @@ def _volume_step(volume: LocalVolume, failures: Mapping[str, str]) -> str:
 def _service_steps(service: Service, nodes: Sequence[Node]) -> Iterator[str]:
     """Yields the steps for a service whose tasks have to start on other hosts."""
     name, task = service.spec.annotations.name, service.spec.task
-    if reason := unmet_reason(constraints_of(task), nodes):
-        yield f"Service {name} cannot start, because {reason}. To see what helps: orch explain {name}"
+    violated = [first_violated(constraints_of(task), node) for node in nodes]
+    if all(violated):
+        command = f"orch service update --detach --constraint-rm {shlex.quote(violated[0])} {name}"
+        yield f"No node meets the constraints of service {name}. Add or label such a node, or run: {command}"
     for mount in task.container.mounts:
         if mount.type == MOUNT_TYPE_BIND and not mount.source.endswith(".sock"):
             bind = f"Service {name} mounts {mount.source}, which no backup contains."
