@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import orch
+from orch_cli.errors import note
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size, format_time
 from orch_model.access.image_scope import ImageScope
 from orch_model.backups.repositories import volume_of
 from orch_model.images.image_mounts import all_images
+from orch_model.volumes.operations import is_open
 from orch_model.volumes.policies import slot_patterns
 from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume, TransferredVolume
@@ -81,6 +84,7 @@ class VolumeRestores:
 
     async def run(self) -> dict[str, str]:
         """Restores and prints the volumes. Returns why each of the others could not be restored, by name."""
+        await self._wait_for_earlier_restores()
         protected = (await self._cluster.volumes.backup_policies()).keys()
         groups = {volume_of(record.id): record.last.group for record in await self._cluster.backups.records()}
         absent = await absent_volumes(self._cluster, self._node_id)
@@ -105,6 +109,15 @@ class VolumeRestores:
             if each.kept_as:
                 print(f"The data that this host had under that name is now in the volume {each.kept_as}.")
         return self._failures
+
+    async def _wait_for_earlier_restores(self) -> None:
+        """Waits for the restores that an interrupted command has started, because the leader is still running them."""
+        for operation in await self._cluster.operations.list():
+            if operation.kind == operation.KIND_RESTORE and is_open(operation):
+                note(f"Waiting for the restore of {', '.join(operation.volumes)}")
+                # If that restore fails, its volumes are still absent and are tried again.
+                with transfer_display() as show, suppress(orch.OrchError):
+                    await self._cluster.operations.wait(operation.id, on_progress=show)
 
     async def _restore_in_turn(
         self, volumes: Sequence[LocalVolume], slots: asyncio.Semaphore, show: Callable[[orch.TransferProgress], None]

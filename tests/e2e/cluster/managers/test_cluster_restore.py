@@ -138,7 +138,9 @@ def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox:
         with subprocess.Popen([ORCH, *restore, "--yes"], stderr=subprocess.PIPE, text=True) as killed:
             assert killed.stderr is not None
             command = next(line for line in killed.stderr if "continue with" in line).partition("with: orch ")[2]
-            next(line for line in killed.stderr if "Restoring shop_data" in line)
+            wait_for(
+                lambda: "restor" in playground.orch("operation", "ls", "--all", node=2).stdout.lower(), "a restore"
+            )
             killed.kill()
         output = playground.orch(*command.split(), limit_s=120).stdout
         assert re.findall(r"\d\. .*: orch (.*)", output) == ["backup resume --force"]
