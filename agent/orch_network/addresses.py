@@ -7,6 +7,7 @@ Addresses are kept as packed bytes, which avoids the memory cost of the ``ipaddr
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
@@ -144,3 +145,10 @@ def mac_of(address: bytes) -> bytes:
 def short_digest(data: bytes, size_bytes: int) -> str:
     """Returns a BLAKE2b hash of ``size_bytes`` bytes in hexadecimal, for use in link names and nftables comments."""
     return blake2b(data, digest_size=size_bytes).hexdigest()
+
+
+def internet_checksum(data: bytes) -> int:
+    """Returns the internet checksum (RFC 1071) of an even number of bytes. Trailing zeros do not affect it."""
+    total: int = sum(struct.unpack(f">{len(data) // 2}H", data))
+    total = (total & 0xFFFF) + (total >> 16)
+    return ~(total + (total >> 16)) & 0xFFFF

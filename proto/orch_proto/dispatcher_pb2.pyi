@@ -2125,6 +2125,8 @@ class TaskEndpoint(_message.Message):
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
     TAKES_REQUESTS_FIELD_NUMBER: _builtins.int
     ENDS_STREAMS_FIELD_NUMBER: _builtins.int
+    NODE_IS_DOWN_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_OVER_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     slot: _builtins.int
     address: _builtins.str
@@ -2149,6 +2151,10 @@ class TaskEndpoint(_message.Message):
     """Whether the proxy should close the task's endless connections, such as WebSockets, because the task is stopping and
     only waits for its connections to end.
     """
+    node_is_down: _builtins.bool
+    """The task's node is marked down. The task gets no new connections, but keeps its old ones if the node answers pings."""
+    has_failed_over: _builtins.bool
+    """A volume of the task has been replaced by a copy on another node, so the task's connections must be reset."""
     def __init__(
         self,
         *,
@@ -2165,10 +2171,12 @@ class TaskEndpoint(_message.Message):
         spec_version: _builtins.int = ...,
         takes_requests: _builtins.bool = ...,
         ends_streams: _builtins.bool = ...,
+        node_is_down: _builtins.bool = ...,
+        has_failed_over: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "ends_streams", b"ends_streams", "given_hostname", b"given_hostname", "hostname", b"hostname", "node_id", b"node_id", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "takes_requests", b"takes_requests", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "address6", b"address6", "data_path_address", b"data_path_address", "domainname", b"domainname", "ends_streams", b"ends_streams", "given_hostname", b"given_hostname", "has_failed_over", b"has_failed_over", "hostname", b"hostname", "node_id", b"node_id", "node_is_down", b"node_is_down", "slot", b"slot", "spec_version", b"spec_version", "stopping", b"stopping", "takes_requests", b"takes_requests", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -169,7 +169,7 @@ async def _measure(root: Path, netd_pid: int, options: argparse.Namespace) -> No
                 await meter.cpu(name, partial(link.call, protocol.OP_RECONCILE))
         if options.idle:
             data_path = DataPath(node, sync.mtu_peers, lambda _node: None)
-            monitor = PeerMonitor(sync.peers, sync.set_unresponsive_peers)
+            monitor = PeerMonitor(sync.peers, sync.down_peers, sync.set_unresponsive_peers)
             loops += map(group.create_task, (sync.reconcile(), monitor.watch(), data_path.watch(lambda: None)))
             await asyncio.sleep(limits.RECONCILE_EVERY_S + 10)  # the first probes of all paths
             await meter.cpu("idle, per second", partial(asyncio.sleep, 1), options.idle)

@@ -299,9 +299,10 @@ class Agent:
                 group.create_task(self._cdi.watch(self._session.resend_description))
                 group.create_task(self._network.data_path.watch(self._session.resend_description))
                 group.create_task(self.openings.run())
-                peers = PeerMonitor(self._network.sync.peers, self._network.sync.set_unresponsive_peers)
+                sync = self._network.sync
+                peers = PeerMonitor(sync.peers, sync.down_peers, sync.set_unresponsive_peers)
                 group.create_task(peers.watch())
-                group.create_task(peers.watch_silent(self._network.sync.set_lost_peers))
+                group.create_task(peers.watch_silent(sync.set_lost_peers))
                 if self._options.slirp_socket is not None:
                     forwarder = PortForwarder(
                         self._options.slirp_socket, self._network.sync.published, self._worker.record_port_problem

@@ -142,6 +142,11 @@ def is_reachable(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode, *, sp
     return endpoint.node_id == local_node.node_id or (spans and is_remote(endpoint, local_node))
 
 
+def is_dead(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
+    """Returns whether the connections to a task must be reset, because it will never answer on them again."""
+    return endpoint.has_failed_over or (endpoint.node_is_down and endpoint.data_path_address in local_node.silent)
+
+
 def is_remote(endpoint: dispatcher.TaskEndpoint, local_node: LocalNode) -> bool:
     """Returns whether a task runs on another node that this node can reach."""
     return is_peer_address(endpoint.data_path_address, local_node)
@@ -207,7 +212,8 @@ def service_on_network(
                     avoided += _addresses(endpoint)
             elif not endpoint.stopping:
                 starting.append(_endpoint(endpoint))
-        if reachable and endpoint.node_id != local_node.node_id:
+        # When a task's route is removed, the network process resets its connections.
+        if reachable and endpoint.node_id != local_node.node_id and not is_dead(endpoint, local_node):
             remotes += (
                 protocol.Remote(each, endpoint.data_path_address, endpoint.task_id) for each in _addresses(endpoint)
             )

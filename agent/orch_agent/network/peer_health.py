@@ -1,7 +1,7 @@
 """Detects unresponsive nodes, so that new connections avoid them long before the managers mark them down.
 
-A node pings its peers, the nodes that its tasks communicate with. A peer that has never replied is ignored, because a
-firewall may block ICMP. Only the managers decide what happens to tasks.
+A node pings its peers, the nodes that its tasks communicate with. A peer that has never replied is ignored until the
+leader marks it down, because a firewall may block ICMP. Only the managers decide what happens to tasks.
 
 A slow link also makes a peer unresponsive ("silent"). So unresponsive peers get additional pings with a timeout of
 several seconds. A peer that does not answer those either counts as lost, and the proxy aborts its open requests to that
@@ -35,7 +35,7 @@ MAX_PEERS: Final = 256
 class PeerLiveness:
     """Chooses which peer nodes to ping in each round, and decides from missed replies which are unresponsive.
 
-    Only peers that have replied at least once can become unresponsive. Performs no I/O.
+    Only peers that have replied at least once, or that are marked down, can become unresponsive. Performs no I/O.
     """
 
     def __init__(self) -> None:
@@ -57,12 +57,20 @@ class PeerLiveness:
         fewest_misses_first = sorted(self._missed, key=lambda address: self._missed[address])
         return list(dict.fromkeys(turn + fewest_misses_first[:MAX_PEERS]))
 
-    def record_round(self, targets: Collection[str], answered: Collection[str]) -> frozenset[str]:
-        """Records which of the pinged `targets` have answered, and returns all peers that are now unresponsive."""
+    def record_round(
+        self, targets: Collection[str], answered: Collection[str], down: Collection[str] = ()
+    ) -> frozenset[str]:
+        """Records which of the pinged `targets` have answered, and returns all peers that are now unresponsive.
+
+        `down` has the peers that the leader has marked down.
+        """
         self._has_replied.update(answered)
-        for address in answered:
-            self._missed.pop(address, None)
-        self._missed.update(self._has_replied.intersection(targets).difference(answered))
+        for address in targets:
+            should_reply = address in self._has_replied or address in down
+            if should_reply and address not in answered:
+                self._missed[address] += 1
+            else:
+                self._missed.pop(address, None)
         return frozenset(address for address, misses in self._missed.items() if misses >= MAX_MISSES)
 
 
@@ -71,11 +79,18 @@ class PeerMonitor:
 
     Args:
         peers: returns the data-path addresses to ping.
+        down: returns the peers that the leader has marked down.
         changed: called with the set of unresponsive peers whenever it changes.
     """
 
-    def __init__(self, peers: Callable[[], Collection[str]], changed: Callable[[frozenset[str]], None]) -> None:
+    def __init__(
+        self,
+        peers: Callable[[], Collection[str]],
+        down: Callable[[], Collection[str]],
+        changed: Callable[[frozenset[str]], None],
+    ) -> None:
         self._peers = peers
+        self._down = down
         self._changed = changed
         self._liveness = PeerLiveness()
         self._silent: frozenset[str] = frozenset()
@@ -91,7 +106,8 @@ class PeerMonitor:
             targets = self._liveness.next_round(self._peers)
             if not targets and not self._silent:
                 continue
-            silent = self._liveness.record_round(targets, await asyncio.to_thread(_ping, targets))
+            answered = await asyncio.to_thread(_ping, targets)
+            silent = self._liveness.record_round(targets, answered, self._down())
             if silent != self._silent:
                 log.info("network.unresponsive_peers_changed", before=sorted(self._silent), now=sorted(silent))
                 self._silent = silent

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from itertools import compress
 from typing import Final
 
+from orch_network.addresses import internet_checksum
 from orch_network.dns import message as dns
 
 _INTERVAL_S: Final = 0.2
@@ -138,7 +139,7 @@ def _ping(icmp: _Icmp, packets: Collection[Packet], tries: int) -> set[Packet]:
         data = bytes(max(packet.size_bytes - icmp.ip_header_bytes - _ICMP_HEADER, 0))
         # For IPv6, the kernel computes the checksum.
         head = _ECHO.pack(icmp.request, 0, 0, token, key)
-        return _ECHO.pack(icmp.request, 0, _checksum(head), token, key) + data, (packet.address, 0)
+        return _ECHO.pack(icmp.request, 0, internet_checksum(head), token, key) + data, (packet.address, 0)
 
     def read(data: bytes) -> int | None:
         # An IPv4 reply includes its IP header.
@@ -152,13 +153,6 @@ def _ping(icmp: _Icmp, packets: Collection[Packet], tries: int) -> set[Packet]:
         for level, option, value in icmp.options:
             sock.setsockopt(level, option, value)
         return _exchange(sock, packets, write, read, tries)
-
-
-def _checksum(data: bytes) -> int:
-    """Returns the internet checksum (RFC 1071) of an even number of bytes. Trailing zeros do not affect it."""
-    total: int = sum(struct.unpack(f">{len(data) // 2}H", data))
-    total = (total & 0xFFFF) + (total >> 16)
-    return ~(total + (total >> 16)) & 0xFFFF
 
 
 def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:

@@ -74,6 +74,8 @@ class SentServices:
         self._versions = itertools.count(1 + secrets.randbits(62))
         #: The number of tasks on each node, by data-path address.
         self.nodes: Counter[str] = Counter()
+        #: The addresses in `nodes` whose nodes the leader has marked down.
+        self.down_nodes: set[str] = set()
 
     def ids(self) -> set[str]:
         """Returns the IDs of all services that are recorded here."""
@@ -201,6 +203,10 @@ class SentServices:
             if row is not None:
                 address = row.endpoint.data_path_address
                 new = _SentTask(hash((row.endpoint.SerializeToString(), row.is_serving, address in silent)), address)
+                if row.endpoint.node_is_down:
+                    self.down_nodes.add(address)
+                else:
+                    self.down_nodes.discard(address)
             if new == old:
                 continue
             changed.append(task_id)
@@ -213,6 +219,7 @@ class SentServices:
                 self.nodes[old.node] -= 1
                 if not self.nodes[old.node]:
                     del self.nodes[old.node]
+                    self.down_nodes.discard(old.node)
         return changed
 
 

@@ -27,6 +27,7 @@ from orch_agent.network.desired_state import (
     has_ingress_ports,
     is_peer_address,
     network_ids_of,
+    rows_of,
     spanning_networks,
 )
 from orch_agent.network.port_sync import PortSync
@@ -227,6 +228,7 @@ class NetworkSync:
                 had_expected_version = await self._send_patches(service, attachment, rows)
                 if not had_expected_version:
                     await self._send_patches(service, attachment, None)
+            await self._detach_failed_over(service, rows)
         self._record_routes(service_id, service, is_whole=rows is None)
         await self._ports.send(service_id, self._assigned_objects, self._local_node)
         left = self._services.networks(service_id) - network_ids_of(service)
@@ -235,6 +237,19 @@ class NetworkSync:
             await self._requests.send_about(
                 network_id, protocol.OP_SERVICE_REMOVE, network_id=network_id, service_id=service_id
             )
+
+    async def _detach_failed_over(self, service: dispatcher.ServiceEndpoints, rows: Rows | None) -> None:
+        """Detaches this node's tasks whose volume has failed over, which resets the connections of local clients.
+
+        This cannot wait until such a task has stopped, because a process that waits for a failed disk may never exit.
+        """
+        if rows is None:
+            changed = [row for attachment in service.networks for row in rows_of(attachment)]
+        else:
+            changed = [row for row in rows.values() if row is not None]
+        for endpoint, _ in changed:
+            if endpoint.has_failed_over and endpoint.node_id == self._local_node.node_id:
+                await self._requests.send(protocol.OP_DETACH, task_id=endpoint.task_id)
 
     async def _send_patches(
         self, service: dispatcher.ServiceEndpoints, attachment: dispatcher.ServiceOnNetwork, rows: Rows | None
@@ -287,6 +302,10 @@ class NetworkSync:
     def peers(self) -> list[str]:
         """Returns the data-path addresses of the other nodes that run tasks of the assigned services."""
         return [address for address in self._services.nodes if is_peer_address(address, self._local_node)]
+
+    def down_peers(self) -> set[str]:
+        """Returns the `peers` that the leader has marked down."""
+        return self._services.down_nodes
 
     def mtu_peers(self) -> set[str]:
         """Returns the data-path addresses of the nodes to which this node must measure the path MTU.

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import socket
+from collections.abc import Collection, Container, Iterable, Mapping
 
 from orch_kernel import KernelError
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Family, Subnet, parse_address, parse_subnet
+from orch_network.datapath import resets
 from orch_network.datapath.balancing import Changes, LoadBalancer
 from orch_network.datapath.rules.router import RouterSettings, router_ruleset
 from orch_network.datapath.rules.ruleset import Ruleset
@@ -47,6 +49,7 @@ class FamilyState:
         self._isolated = network.isolated
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
+        self._raw_socket: socket.socket
         #: Whether the next flush must check the UDP flows of all published ports. After a restart or a repair, it is
         #: not known which ports have changed.
         self._must_check_all_ports = False
@@ -80,8 +83,13 @@ class FamilyState:
         return router_ruleset(settings)
 
     def open(self, nftables: Nftables) -> None:
-        """Binds this object to the router's nftables socket, through which it later reads and changes its table."""
+        """Binds this object to the router's nftables socket, and opens its raw socket. Call it inside the router."""
         self._nftables = nftables.for_family(self.family)
+        self._raw_socket = resets.open_socket(self.family)
+
+    def close(self) -> None:
+        """Closes the raw socket."""
+        self._raw_socket.close()
 
     def install(self) -> None:
         """Creates the nftables table for this family in a newly created router namespace."""
@@ -159,6 +167,15 @@ class FamilyState:
         if flushed.spared:
             self.balancer.requeue_stale(stale)
         return flushed
+
+    def reset_connections(self, survivors: Iterable[conntrack.Direction], local_tasks: Container[bytes]) -> None:
+        """Resets the surviving ends of a removed task's connections, whose conntrack entries have been deleted.
+
+        This covers local tasks, HAProxy and the clients of published ports. Other nodes reset their own ends.
+        """
+        for each in survivors:
+            if each.source in local_tasks or each.destination in (self.uplink_address, self.route_address):
+                resets.send_challenge(self._raw_socket, each)
 
     def flush_redirected_flows(self) -> int:
         """Deletes the router's conntrack entries for UDP flows whose published port was closed or has a new target.

@@ -178,9 +178,11 @@ class Router:
         self._routing.block(subnets)
 
     def close(self) -> None:
-        """Closes the router's netlink sockets and namespace descriptor. The namespace persists while it is mounted."""
+        """Closes the router's sockets and namespace descriptor. The namespace persists while it is mounted."""
         self._link.close()
         self._nftables.close()
+        for state in self.family_states:
+            state.close()
         os.close(self.fd)
 
     # ---- tasks -----------------------------------------------------------------------------------------------------
@@ -394,23 +396,25 @@ class Router:
             state.change(state.balancer.remove_port(key))
 
     def flush_stale_flows(self, *, spare_unanswered: bool) -> list[tuple[FamilyState, conntrack.FlushResult]]:
-        """Deletes the conntrack entries of removed backends and tasks, and then the routes to removed remote tasks.
+        """Deletes the routes and conntrack entries of removed tasks and backends, and resets the tasks' connections.
 
         This runs shortly after the change, when published ports have been updated too. A client that is still
         connecting then retransmits and reaches another backend instead of getting "no route to host".
 
-        With ``spare_unanswered``, UDP flows that still await a reply are kept, and the routes then stay as well.
+        With ``spare_unanswered``, UDP flows that still await a reply are kept.
         Returns the result of the flush for each address family.
         """
         released = self._released_addresses.union(self.overlay.stale_addresses)
         # An address may already belong to a new task, here or on another node.
         removed = released.difference(self.task_of_address).difference(self.overlay.remotes.routes)
         self._released_addresses.clear()
+        # Delete the routes first. Otherwise a retransmission could create a new entry, which would prevent the reset.
+        self._link.execute(self.overlay.delete_stale_routes())
         flushed = [
             (state, state.flush_stale_flows(removed, spare_unanswered=spare_unanswered)) for state in self.family_states
         ]
-        if not any(result.spared for _, result in flushed):
-            self._link.execute(self.overlay.delete_stale_routes())
+        for state, result in flushed:
+            state.reset_connections(result.survivors, self.task_of_address)
         return flushed
 
     def oversubscribed_vips(self) -> list[str]:

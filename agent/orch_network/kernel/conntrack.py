@@ -22,6 +22,8 @@ _IP_SOURCE, _IP_DESTINATION = {IPV4: 1, IPV6: 3}, {IPV4: 2, IPV6: 4}
 _PROTO_NUMBER, _PROTO_SOURCE, _PROTO_DESTINATION = 1, 2, 3
 _SEEN_REPLY = 1 << 1  # IPS_SEEN_REPLY, linux/netfilter/nf_conntrack_common.h
 _TRANSLATED = 1 << 4 | 1 << 5  # IPS_NAT_MASK
+_PROTOINFO, _PROTOINFO_TCP, _TCP_STATE = 4, 1, 1
+_ESTABLISHED = bytes((3,))  # TCP_CONNTRACK_ESTABLISHED, linux/netfilter/nf_conntrack_tcp.h
 _PACKETS = 1  # CTA_COUNTERS_PACKETS
 _UDP = bytes((17,))
 _FILTER, _FILTER_ORIG_FLAGS, _FILTER_BY_PROTOCOL = 25, 1, 1 << 3
@@ -87,6 +89,8 @@ class FlushResult:
     #: The number of entries that were kept because a reply is in flight.
     spared: int = 0
     directions: list[Direction] = field(default_factory=list)
+    #: For each established TCP connection of a removed task, the tuple whose source is the other end.
+    survivors: list[Direction] = field(default_factory=list)
 
 
 def _list(netlink: NetlinkSocket, family: Family, protocol: bytes = b"") -> list[bytes]:
@@ -127,8 +131,7 @@ def flush_flows(
         family: The address family.
         backends: Running tasks that were removed from the load balancer. Established connections continue. UDP flows,
             which never close, and unanswered flows move to another backend.
-        removed: Addresses that no task has any more. A connected client gets a reset from another backend on its next
-            packet instead of waiting 15 minutes for a timeout.
+        removed: Addresses that no task has any more. All their flows are deleted.
         spare_unanswered: Whether to keep UDP flows that are waiting for a reply, which would otherwise be lost.
     """
     addresses = tuple({*backends, *removed})
@@ -147,6 +150,8 @@ def flush_flows(
         if reply.source in removed or original.source in removed:
             deletions.append(_delete_entry(family, entry))
             result.directions += (original, reply)
+            if _is_established(entry):
+                result.survivors += (each for each in (original, reply) if each.source not in removed)
         elif is_balanced and can_move:
             may_be_spared = spare_unanswered and is_answered
             if may_be_spared and _awaits_reply(entry):
@@ -232,6 +237,11 @@ def flush_uplink_flows(
             if direction.destination in through and direction.source_port
         ]
     )
+
+
+def _is_established(entry: dict[int, bytes]) -> bool:
+    tcp = parse_attributes(entry.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b"")
+    return parse_attributes(tcp).get(_TCP_STATE) == _ESTABLISHED
 
 
 def _status(entry: dict[int, bytes]) -> int:

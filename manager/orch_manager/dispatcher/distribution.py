@@ -18,6 +18,7 @@ from orch_manager.dispatcher.routes import takes_requests
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.topics import Topic
 from orch_manager.state import task_states
+from orch_manager.state.volumes.copies import DIVERGED
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
@@ -36,6 +37,7 @@ from orch_proto.objects_pb2 import (
     Secret,
     Service,
     Task,
+    VolumeCopy,
 )
 from orch_proto.types_pb2 import EndpointMode
 from orch_rpc.rate_limit import RateLimit
@@ -43,7 +45,7 @@ from orch_support.cancellation import TaskGroup
 
 #: How many assignment sets with tasks are built in one iteration of the event loop.
 _SETS_PER_ITERATION: Final = 8
-_WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login)
+_WATCHED: Final = (Task, Service, Network, Node, Secret, Config, Cluster, HostCertificate, Login, VolumeCopy)
 
 
 class Distributor:
@@ -157,6 +159,8 @@ class Distributor:
                     self._end_drain_if_removed(task)
         elif event.kind is Cluster:
             self.feed.cluster_changed()
+        elif event.kind is VolumeCopy:
+            self._copy_changed(new)
         elif event.kind is Node:
             if _as_peer(old) != _as_peer(new):
                 self.feed.node_changed(event.object_id)
@@ -173,6 +177,11 @@ class Distributor:
             for session in filter(None, map(self.sessions.get, node_ids)):
                 session.assignments.object_changed(key)
             self._concerned |= node_ids
+
+    def _copy_changed(self, copy: StoreObject | None) -> None:
+        """Republishes the endpoints of a node's tasks when one of its volumes has failed over to another node."""
+        if isinstance(copy, VolumeCopy) and copy.state == DIVERGED:
+            self.feed.node_changed(copy.node_id)
 
     def _task_changed(self, old: Task | None, new: Task | None) -> None:
         if (task := new or old) is None:

@@ -18,8 +18,10 @@ from orch_manager.dispatcher import feed, topics
 from orch_manager.dispatcher.endpoints import gets_traffic
 from orch_manager.state import task_states
 from orch_manager.state.routes import is_ingress
+from orch_manager.state.volumes.copies import DIVERGED, new_copy
 from orch_proto.dispatcher_pb2 import EndpointBatch, Renumbering, ServiceEndpoints
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Service, Task
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Cluster, Node, Service, Task, VolumeCopy
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.batching import by_size
 from support.followers import describe
 from support.simulation.feed_harness import Harness, Reader, attached, network, node_id_of, service, task
@@ -194,6 +196,31 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
             patch.setattr(topics, "by_size", partial(by_size, limit_bytes=100))
             patch.setattr(feed, "_TASKS_PER_ITERATION", 1)
         run(scenario())
+
+
+def test_nodes_learn_that_a_peer_is_down_and_that_its_volume_has_failed_over() -> None:
+    """The task leaves the load balancers, but stays listed, so that each node can decide when to reset connections."""
+
+    async def scenario() -> None:
+        app, db = service("app", "a"), service("db", "a")
+        writer = task(db, 2, node_id_of(1))
+        writer.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+        data = new_copy("data", writer.node_id)
+        async with attached(2, network("a"), app, db, task(app, 1, node_id_of(0)), writer, data) as harness:
+
+            async def flags() -> tuple[bool, bool]:
+                await harness.settle()
+                (endpoint,) = harness.node(0).agent.assigned.services["db"].networks[0].silent
+                return endpoint.node_is_down, endpoint.has_failed_over
+
+            harness.node(1).detach()
+            await harness.edit(Node, writer.node_id, lambda item: setattr(item.status, "state", NODE_STATE_DOWN))
+            await harness.edit(Task, writer.id, lambda item: setattr(item, "desired_state", task_states.SHUTDOWN))
+            assert await flags() == (True, False)
+            await harness.edit(VolumeCopy, data.id, lambda item: setattr(item, "state", DIVERGED))
+            assert await flags() == (True, True)
+
+    run(scenario())
 
 
 def test_a_new_leader_does_not_send_the_endpoints_again() -> None:

@@ -77,9 +77,14 @@ def router_ruleset(router: RouterSettings) -> Ruleset:
     # If the datagram were accepted, the kernel would store an untranslated conntrack entry for it. That entry would
     # keep the sender from reaching the port's next task.
     closed_port = Rule("a datagram for a port without tasks ends here", "meta l4proto udp reject")
+    no_peer = Rule(
+        "reset a connection whose task is gone",
+        "ct state new tcp flags & (syn | rst) == 0 fib daddr oif 0 reject with tcp reset",
+    )
     chains = {
         Chain("answers", "filter", Hook.PREROUTING, MANGLE): _forged_sources(router) + _mark_replies(router),
         Chain("prerouting", "nat", Hook.PREROUTING, DSTNAT): _balance(router),
+        Chain("resets", "filter", Hook.PREROUTING, FILTER): [no_peer],
         Chain("input", "filter", Hook.INPUT, FILTER): [closed_port],
         Chain("forward", "filter", Hook.FORWARD, FILTER): _crafted_packets(router) + _egress(router),
         Chain("postrouting", "nat", Hook.POSTROUTING, SRCNAT): _inbound_sources(router) + _outbound_sources(router),

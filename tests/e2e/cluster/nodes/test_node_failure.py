@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+import socket
 
 import pytest
 
@@ -68,6 +69,43 @@ def _cut_off_and_back(healthy_cluster: Playground) -> None:
 
     wait_for(stopped, "the stale task to exit")
     assert task_processes(healthy_cluster.wait_running("cut_kept", 2)) == before
+
+
+ECHO = """\
+services:
+  echo:
+    image: test:1
+    command: [nc, -ll, -p, "80", -e, cat]
+    stop_signal: KILL
+    ports: ["8062:80"]
+    deploy: {placement: {constraints: [node.hostname == node-5]}}
+"""
+
+
+@pytest.mark.timeout(150)
+def test_a_connection_survives_the_loss_of_orchd_and_is_reset_by_a_power_loss(healthy_cluster: Playground) -> None:
+    """The client is idle, and uses a published port of another node."""
+    address = (str(healthy_cluster.node.address), 8062)
+
+    def connect() -> socket.socket | None:
+        try:
+            return socket.create_connection(address, 20)
+        except OSError:
+            return None
+
+    def is_refused() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(address) != 0
+
+    healthy_cluster.deploy("peer", ECHO)
+    with healthy_cluster.heartbeats(2), wait_for(connect, "a connection") as client:
+        healthy_cluster.kill("orchd", WORKER)
+        wait_for(is_refused, "the task to leave the load balancer", 60)
+        client.send(b"?")
+        assert client.recv(1) == b"?"
+        healthy_cluster.power_off(WORKER)
+        with pytest.raises(ConnectionResetError):
+            client.recv(1)
 
 
 EVERYWHERE = """\

@@ -1,4 +1,4 @@
-"""PostgreSQL's node loses its power under load, and nobody types a command. No period is shortened."""
+"""PostgreSQL's node loses its power or its disk under load, and nobody types a command. No period is shortened."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from support.docs import postgres_image
 from support.receivers import Http, receiving
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-#: The application notes each commit with its time, in a folder that is on no node's disk.
+#: The application on each node is a pool of connections without any timeout, of which the last is mostly idle.
+#: Each connection notes its commits with their time, in a folder that is on no node's disk.
 STACK = """
 services:
   db:
@@ -41,10 +42,14 @@ services:
       - sh
       - -c
       - |
-        server='host=db user=postgres connect_timeout=3 tcp_user_timeout=3000 keepalives_idle=2 keepalives_interval=1'
-        while sleep 0.5; do
-          echo 'INSERT INTO orders DEFAULT VALUES RETURNING at \\watch 0.005' | psql -Atq "$$server" >>/acks/$$HOSTNAME
+        for pause in 0.005 0.01 0.1 2; do
+          while sleep 0.5; do
+            echo 'INSERT INTO orders DEFAULT VALUES RETURNING at \\watch' $$pause |
+              psql -Atq 'host=db user=postgres keepalives=0' >>/acks/$$NODE,$$pause
+          done &
         done
+        wait
+    environment: {NODE: "{{.Node.Hostname}}"}
     volumes: ["ACKS:/acks"]
     deploy: {mode: global}
 volumes:
@@ -53,14 +58,17 @@ volumes:
 """
 
 
-def test_the_application_answers_again_and_a_notification_has_the_time(tmp_path: Path, busybox: str) -> None:
-    """The node also leads. Every commit from before the stated time is there afterwards."""
+@pytest.mark.parametrize("fault", ["power cut", "dead disk"], ids=["power", "disk"])
+def test_the_application_answers_again_and_a_notification_has_the_time(
+    tmp_path: Path, busybox: str, fault: str
+) -> None:
+    """The node also leads. Each connection commits again, and every commit from before the stated time is there."""
     installed_client("postgres-17")
     (image := tmp_path / "postgres.tar").write_bytes(postgres_image.archive(Path(busybox)))
     (acks := tmp_path / "acks").mkdir()
 
-    def acknowledged() -> set[float]:
-        lines = (line for path in acks.iterdir() for line in path.read_text(errors="replace").splitlines())
+    def acknowledged(connections: str = "*") -> set[float]:
+        lines = (line for path in acks.glob(connections) for line in path.read_text(errors="replace").splitlines())
         return {float(line) for line in lines if re.fullmatch(r"\d{10}\.\d{6}", line)}
 
     cluster = Playground(f"postgres-{os.getpid()}", unique_subnet(5), tmp_path, managers=3)
@@ -83,10 +91,23 @@ def test_the_application_answers_again_and_a_notification_has_the_time(tmp_path:
         wait_for(lambda: "automatic" in cluster.orch("volume", "ls").stdout, "the lease", 60)
         standby, _ = standby_of(cluster, "shop_data")
 
-        cluster.power_off(old)
-        cut_s = time.time()
-        later = wait_for(lambda: [at_s for at_s in acknowledged() if at_s > cut_s], "a commit", 300)
-        print(f"the application committed again {min(later) - cut_s:.0f} s after the power cut")
+        pool = [path.name for path in acks.iterdir() if not path.name.startswith(f"node-{old},")]
+        assert len(pool) == 8
+
+        started_s = time.time()
+        if fault == "power cut":
+            cluster.power_off(old)
+        else:
+            cluster.set_disk(old, "dead")
+        failed_s = time.time()
+
+        def first_commits() -> list[float]:
+            later = [[at_s for at_s in acknowledged(name) if at_s > failed_s] for name in pool]
+            return [min(each) for each in later] if all(later) else []
+
+        commits = wait_for(first_commits, "a commit on each connection", 300)
+        first_s, last_s = min(commits) - started_s, max(commits) - started_s
+        print(f"after the {fault}, the first connection committed again in {first_s:.0f} s, and all in {last_s:.0f} s")
 
         def stated_time() -> list[str]:
             texts = (f"{request.body['title']} {request.body['message']}" for request in hook.requests)

@@ -230,6 +230,38 @@ class RecordingLink:
         return next(fields for sent, fields in reversed(self.sent) if sent == operation)
 
 
+@pytest.mark.parametrize(
+    ("field", "is_silent", "has_route"),
+    [("", True, True), ("node_is_down", False, True), ("node_is_down", True, False), ("has_failed_over", False, False)],
+)
+def test_only_a_dead_task_loses_its_route(field: str, *, is_silent: bool, has_route: bool) -> None:
+    """Losing the route resets the task's connections. A node must be both marked down and unresponsive for that."""
+    sent = service()
+    if field:
+        setattr(sent.networks[0].silent[0], field, True)
+    node = LocalNode("a", "192.0.2.1", silent=frozenset({"192.0.2.2"} if is_silent else ()))
+    assert ("t3" in {remote.task_id for remote in converted(sent, node).remotes}) == has_route
+
+
+def test_a_local_task_is_detached_when_its_volume_has_failed_over() -> None:
+    """Its local clients must not wait for a process that hangs on a failed disk."""
+
+    async def play() -> list[str]:
+        link = RecordingLink()
+        sync = NetworkSync(cast("PacketLink", link), LocalNode("a", "192.0.2.1"), list)
+        assigned = AssignedObjects(networks={"n1": objects.Network(id="n1")}, services={"s1": service()})
+        for endpoint in assigned.services["s1"].networks[0].silent:
+            endpoint.has_failed_over = True
+        async with asyncio.timeout(20):
+            sender = asyncio.create_task(sync.run())
+            sync.apply(assigned, AssignmentDelta(services={"s1"}), confirm="sent")
+            await sync.confirmations.applied()
+            sender.cancel()
+        return [fields["task_id"] for operation, fields in link.sent if operation == protocol.OP_DETACH]
+
+    assert asyncio.run(play()) == ["t4"]
+
+
 def test_update_removes_a_service_from_a_network() -> None:
     """The service is removed from that network only."""
 

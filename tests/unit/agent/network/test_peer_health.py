@@ -29,6 +29,15 @@ def test_node_that_never_replied_is_ignored() -> None:
         assert answers.record_round(BOTH, ()) == frozenset()
 
 
+def test_a_peer_that_ignores_pings_is_unresponsive_only_while_it_is_marked_down() -> None:
+    """Otherwise its connections would never be reset behind a firewall that blocks ICMP."""
+    answers = PeerLiveness()
+    for _ in range(MAX_MISSES):
+        silent = answers.record_round(BOTH, (), down=BOTH[:1])
+    assert silent == {BOTH[0]}
+    assert answers.record_round(BOTH, ()) == frozenset()
+
+
 @pytest.mark.parametrize(("count", "turns"), [(3, 1), (MAX_PEERS, 1), (MAX_PEERS + 1, 2), (1000, 4)])
 def test_any_peer_is_noticed_with_few_pings(count: int, turns: int) -> None:
     """A small cluster pings every peer in every round. In a large one, a missed reply is followed up at once."""
