@@ -1,9 +1,8 @@
 """Decides when to abort the proxy's open requests to a task that can no longer answer them. Performs no I/O.
 
 When a node stops answering pings (it is "silent"), its link may only be slow, so the requests to its tasks continue.
-They are aborted once the node has been silent for so long that it counts as lost, or the leader no longer lists the
-task. TCP keepalive ends a dead connection that has nothing to send. But the kernel retransmits unacknowledged data for
-15 minutes, so the agent must abort such requests.
+Normally the network process resets them once the leader marks the node down. Without a leader, the agent aborts them
+once the node has been silent for so long that it counts as lost, because the kernel would retransmit for 15 minutes.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ class DeadTasks:
     """
 
     def __init__(self) -> None:
-        self._suspects: set[str] = set()
         self._dead: set[str] = set()
         #: When to abort the open requests to each dead task, on the monotonic clock.
         self._due_s: dict[str, float] = {}
@@ -37,7 +35,7 @@ class DeadTasks:
     ) -> None:
         """Determines which tasks are dead now, and schedules the abort of their open requests.
 
-        The abort is due at once if the task's node is lost or was silent, and otherwise after a grace period.
+        The abort is due at once if the task's node is lost, and otherwise after a grace period.
 
         Args:
             task_ids: the tasks that have a server in the backend.
@@ -55,12 +53,11 @@ class DeadTasks:
         dead = gone | lost
         self._due_s = {task_id: due_s for task_id, due_s in self._due_s.items() if task_id in dead}
         for task_id in dead - self._dead:
-            if task_id in lost or task_id in self._suspects:
+            if task_id in lost:
                 self._due_s[task_id] = now_s
             else:  # The task may have exited normally, and a slow client may still be reading its last response.
                 self._due_s[task_id] = now_s + defaults.ROUTE_LAST_RESPONSE_MS / 1000
         self._dead = dead
-        self._suspects = {each.task_id for each in endpoints if each.is_silent}
 
     def take_due(self, now_s: float) -> set[str]:
         """Returns the IDs of the dead tasks whose open requests must be aborted now.

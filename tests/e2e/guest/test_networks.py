@@ -18,6 +18,11 @@ def test_network_drivers_on_a_kernel_that_has_them_all(tmp_path: Path) -> None:
     )
 
 
+def test_connections_on_an_encrypted_network_are_reset(tmp_path: Path) -> None:
+    """The clients of a task that is gone get a reset, as on other networks."""
+    run_tests(tmp_path, "tests/integration/network/test_resets.py", "-k encrypted")
+
+
 def test_a_cluster_encrypts_between_its_nodes(tmp_path: Path) -> None:
     """Two nodes exchange keys through their manager, and routes work on their encrypted network."""
     run_tests(tmp_path, "tests/e2e/cluster/networks/test_encrypted.py", "-k 'not network_check'")

@@ -260,17 +260,16 @@ async def test_silent_node(harness: Harness) -> None:
 
 @with_harness()
 async def test_requests_to_a_dead_node_end(harness: Harness) -> None:
-    """The leader withdraws the tasks of a node that is down. Without a leader, the node's long silence is enough."""
-    for task in ("down", "lost", "stopping"):
+    """Without a leader, the node's long silence is enough. For a node that is down, see network/test_resets.py."""
+    for task in ("lost", "stopping"):
         suspect = RouteEndpoint(task, 1, is_silent=True)
         await harness.assign("web", SHOP, tasks=[suspect])
         harness.waiting = 0
         slow = asyncio.create_task(harness.ask("shop.test/slow"))
         await until(lambda: harness.waiting)
         on = dispatcher.ServiceOnNetwork()
-        if task != "down":
-            harness.lost_nodes = frozenset({"192.0.2.1"})
-            (on.endpoints if task == "lost" else on.silent).add(task_id=task, data_path_address="192.0.2.1")
+        harness.lost_nodes = frozenset({"192.0.2.1"})
+        (on.endpoints if task == "lost" else on.silent).add(task_id=task, data_path_address="192.0.2.1")
         await harness.assign("web", SHOP, tasks=[suspect] if task == "lost" else [], networks=[on])
         assert (await slow).status == 502
 
