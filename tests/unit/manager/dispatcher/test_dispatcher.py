@@ -169,12 +169,12 @@ def test_ingress_network_follows_tasks() -> None:
     assert description.ingress_network_id == "new"
 
 
-def test_routes_cover_tasks_on_live_nodes() -> None:
-    """A task without traffic is still routable, unless it has finished or its node is down."""
+def test_routes_cover_unfinished_tasks() -> None:
+    """A task without traffic is routable until it has finished. If its node is down, each node decides by pings."""
     for state_now, node_state, expected in (
         (task_states.STARTING, NodeState.NODE_STATE_READY, ["192.0.2.1"]),
         (task_states.SHUTDOWN, NodeState.NODE_STATE_READY, []),
-        (task_states.STARTING, NodeState.NODE_STATE_DOWN, []),
+        (task_states.RUNNING, NodeState.NODE_STATE_DOWN, ["192.0.2.1"]),
     ):
         state = world()
         task = running("web", "front", "a")
