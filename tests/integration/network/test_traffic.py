@@ -220,7 +220,6 @@ def test_connections_are_reset_when_their_task_is_detached(lab: Lab, net: Networ
             until(lambda: not {"10.0.1.10", lab.CLIENT_ADDRESS} & tracked(lab.router_path("net1")))
             until(lambda: lab.CLIENT_ADDRESS not in tracked(lab.node_path))
             caller.settimeout(20)
-            caller.send(b"and now?")
             with pytest.raises(ConnectionResetError):
                 caller.recv(100)
 
