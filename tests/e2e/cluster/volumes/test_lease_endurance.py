@@ -22,7 +22,7 @@ from support.cluster.ledger import STACK, VOLUME, wait_for_lease, writing
 from support.cluster.old_release import OldHosts
 from support.cluster.playground_driver import Playground, unique_subnet, wait_for
 from support.cluster.shared_playgrounds import build_test_image, running_playground
-from support.cluster.standbys import SHORT_DEFAULTS
+from support.cluster.standbys import SHORT_DEFAULTS, install_with_defaults
 
 MINUTES = float(os.environ.get("ORCH_TEST_LEASE_MINUTES", "3"))
 WORKER = 4
@@ -116,7 +116,7 @@ def test_routine_trouble_causes_no_failover_and_silences_no_task(tmp_path: Path,
         ages_s = stack.enter_context(lease_ages(playground))
         upgrade = hosts.upgrade()
         assert not upgrade.status, upgrade
-        playground.program = hosts.orch  # It starts each node from the node's own installation.
+        playground.program = install_with_defaults(tmp_path / "python", **SHORT_DEFAULTS)
         stack.enter_context(overloaded(worker.state_dir))
         end_s = time.monotonic() + 60 * MINUTES
         for trouble in itertools.takewhile(lambda _: time.monotonic() < end_s, itertools.cycle(TROUBLES)):
