@@ -74,7 +74,7 @@ def _lease_refusal(reader: StoreReader, copy: VolumeCopy) -> str:
 
 
 class AutomaticFailovers:
-    """Watches the leases while this manager leads.
+    """Fails volumes over when their leases have expired, and reports those that could not fail over.
 
     Args:
         store: the cluster state.
@@ -108,7 +108,7 @@ class AutomaticFailovers:
         self._prediction_due_s = 0.0
 
     async def run(self) -> None:
-        """Runs until cancelled. Without a volume that has `failover`, it only waits for one."""
+        """Checks the leases periodically until it is cancelled. It sleeps while no volume has `failover`."""
         try:
             with closing(self._store.signal(Volume)) as signal:
                 async with TaskGroup() as tasks:
@@ -131,7 +131,11 @@ class AutomaticFailovers:
         return [copy for name in volumes for copy in copies_of(self._store, name) if has_failover(self._store, copy)]
 
     async def _examine(self, records: Sequence[Volume], tasks: TaskGroup) -> None:
-        """A team can have thousands of copies, so they share the event loop. `_decide` reads each of them again."""
+        """Offers missing leases, starts the failovers that are due, and updates `troubles`.
+
+        There can be thousands of copies, so it yields to the event loop between them. A copy may change meanwhile,
+        which is why `_decide` reads it again.
+        """
         copies = await self._store.read_in_thread("", partial(self._copies, records)) if records else []
         if copies and self._prediction_due_s <= self._clock.monotonic_s():
             self._leases.unfenceable = await self._store.read_in_thread("", partial(unfenceable_volumes, self._store))
@@ -199,7 +203,10 @@ class AutomaticFailovers:
         return node_is_up(self._store.get(Node, copy.node_id))
 
     def _why_unleased(self, copy: VolumeCopy, now_s: float) -> str:
-        """Returns why a copy on a working node lacks its lease. Restarts and migrations may take a while."""
+        """Returns why a copy on a working node has no lease, or an empty string.
+
+        A short time without a lease is normal while orchd restarts or the managers migrate, and is not reported.
+        """
         if not has_enough_managers(self._store):
             return f"the cluster has fewer than {defaults.FAILOVER_MANAGERS} managers"
         if now_s - self._unleased_since_s.get(copy.id, now_s) > defaults.LEASE_MS / 1000:
@@ -207,7 +214,7 @@ class AutomaticFailovers:
         return ""
 
     async def _start_failover(self, copy: VolumeCopy, tasks: TaskGroup, decided: dict[str, str]) -> str:
-        """Starts the failover of a copy's group if it is due. Returns what stands in its way.
+        """Starts the failover of a copy's group if it is due, and returns what prevents it or an empty string.
 
         `decided` collects this round's reasons by volume, so that each group is searched once.
         """
@@ -226,10 +233,10 @@ class AutomaticFailovers:
         return decided[copy.volume] or self._failures.get(copy.id, "")
 
     def _decide(self, group: VolumeGroup) -> tuple[bool, str]:
-        """Returns whether a group may fail over now, and if not, why. A running lease needs no reason."""
+        """Returns whether a group may fail over now, and if not, why. The reason is empty while a lease is valid."""
         copies = [copy_on(self._store, name, group.node_id) or VolumeCopy() for name in group.volumes]
         if VolumeGroup.from_copies(self._store, copies) != group:
-            return False, ""  # it has changed since the search, so the next round decides
+            return False, ""  # The group has changed since the search, so the next round decides.
         leased = [copy for copy in copies if copy.is_leased]
         if self._leases.wait_s(leased):
             return False, ""
@@ -252,7 +259,7 @@ class AutomaticFailovers:
             else:
                 _log.exception("volume.failover_crashed", error)
             self._failures[copy.id] = error.why if isinstance(error, OrchError) else "see the leader's log"
-            # The old node can renew its lease meanwhile.
+            # Pause before the next attempt, so that a node that has returned can renew its lease.
             await asyncio.sleep(configured_lease_ms(self._store) / 1000 / 2)
         finally:
             self._running.difference_update(group.volumes)
