@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_model.services.modes import is_global
 from orch_model.services.releases import fails_requests, is_paused_by_failure, request_failure
-from orch_model.services.rollouts import is_rolling_forward
+from orch_model.services.rollouts import has_paused_update, is_rolling_forward
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import CAUSE_UNPLACED, ROLLOUT_PHASE_FAILED, Service, Task
@@ -35,6 +35,8 @@ def promotion_refusal(service: Service) -> str:
         return request_failure(service)
     if is_paused_by_failure(service):
         return service.rollout.update.message
+    if has_paused_update(service) and service.rollout.update.canary == types.CANARY_STAGE_STARTING:
+        return "it was paused before its canaries had started, so resume it first"
     if service.rollout.evaluation.cause == CAUSE_UNPLACED:
         return "no node can run its canary"
     return "a canary has failed" if service.rollout.phase == ROLLOUT_PHASE_FAILED else ""

@@ -117,8 +117,8 @@ def _is_monitored(service: Service) -> bool:
 
 def _counts_as_succeeded(service: Service, *, has_predecessor: bool) -> bool:
     """Returns whether a new revision that is replaced during its evaluation still becomes the stable revision."""
-    if is_stopped(service):
-        return False  # it may never have had a task
+    if is_stopped(service) or (service.scaled and desired_tasks(service) == 0):
+        return False  # It may never have had a task, or have been scaled to zero because it was crashing.
     if _is_monitored(service):
         return True  # All its tasks have passed monitoring, and Docker's client has reported success.
     if sidecar_target(service.spec.task) and pod_revision(service):

@@ -453,6 +453,20 @@ SCRIPTS: dict[str, tuple[Any, ...]] = {
         Deploy(program="unplaceable"),
         RollBackService(),
     ),
+    "no-rollback-to-a-revision-that-was-scaled-to-zero-as-it-crashed": (
+        Shape(replicas=1, health_check=False),
+        Deploy(program="crashes"),
+        Scale(0),
+        Deploy(),
+        RollBackService(),
+    ),
+    "promotion-of-a-paused-canary-that-never-started": (
+        Shape(replicas=1, order="stop-first", route=True, canary=True),
+        Deploy(),
+        Deploy(hurry=True, program="unplaceable"),
+        Pause(),
+        Promote(),
+    ),
     "start-after-a-replaced-revision-had-the-data": (
         Shape(replicas=1, order="stop-first", volume=True, pod=True),
         Deploy(),
