@@ -17,6 +17,7 @@ from orch_manager.volumes.backups import records
 from orch_manager.volumes.backups.operations import BackupOperations, warning_of
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.backups.target import TargetChanges
+from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.operations.runner import OperationRun, OperationRunner
 from orch_model.backups.recovery_mode import is_in_recovery_mode
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
@@ -29,7 +30,7 @@ from orch_proto.objects_pb2 import Operation, Volume
 from orch_rpc.authorization import calling_as, current_call
 from orch_rpc.callers import ANONYMOUS
 from orch_rpc.errors import InvalidArgument, OrchError, ResourceExhausted
-from orch_support.cancellation import CancellationGuard
+from orch_support.cancellation import CancellationGuard, first_error_group
 from orch_support.fair_share import FairPermits
 
 
@@ -138,13 +139,19 @@ class BackupApi:
             yield output
 
     async def _save(self, volumes: Sequence[str], outputs: _Outputs) -> None:
+        async def save(group: VolumeGroup) -> None:
+            with outputs.noting_errors():
+                await self.operations.save_group(group, outputs.report)
+
+        # The groups are saved concurrently, so that a slow one holds up no other. `save_group` applies the limits.
         tried: set[str] = set()
-        for volume in volumes:
-            if volume not in tried:
-                with outputs.noting_errors():
-                    group = await self.operations.find_group(volume)
-                    tried.update(group.volumes)
-                    await self.operations.save_group(group, outputs.report)
+        async with first_error_group() as tasks:
+            for volume in volumes:
+                if volume not in tried:
+                    with outputs.noting_errors():
+                        group = await self.operations.find_group(volume)
+                        tried.update(group.volumes)
+                        tasks.create_task(save(group), name="backup")
         if not tried and (volumes or outputs.team):
             return
         # The backups of the state and the images cover the whole cluster, so their outputs are discarded if the caller

@@ -332,6 +332,13 @@ async def test_a_slow_backup_does_not_hold_up_another_on_its_node(harness: Harne
     assert "volumes/shop_logs" in await asyncio.wait_for(harness.run("shop_logs"), 30)
     harness.endless = {}
     assert DATA in await slow
+    harness.endless = {DATA: 1}
+    before = harness.record("volumes/shop_logs").last.id
+    both = asyncio.create_task(harness.run("shop_data", "shop_logs"))
+    await asyncio.sleep(30)
+    assert harness.record("volumes/shop_logs").last.id != before
+    harness.endless = {}
+    await both
 
 
 @with_target

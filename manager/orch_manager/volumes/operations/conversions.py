@@ -7,13 +7,13 @@ must then ask for the next attempt.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from orch_manager import background
 from orch_manager.authorization.lookup import resolve
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
@@ -207,15 +207,10 @@ class Conversions:
         """Runs while this manager leads. Without a copy to convert, it only waits for one."""
         self._retries = {}
         with closing(self._store.signal(Volume, VolumeCopy)) as signal:
-            while not signal.closed:
-                try:
-                    with CancellationGuard():
-                        if not await self._convert_due():
-                            await signal.wait()
-                except Exception as error:  # one volume must not stop the leader
-                    _log.exception("volume.conversions_failed", error)
-                    await asyncio.sleep(defaults.CONVERSION_RETRY_MS / 1000)
-                await asyncio.sleep(_POLL_S)
+            await background.repeat("volume-conversions", self._step, signal.wake, pause_s=_POLL_S)
+
+    async def _step(self) -> float | None:
+        return _POLL_S if await self._convert_due() else None
 
     async def _convert_due(self) -> bool:
         """Converts the copies that are due. Returns whether there is work left that no change in the store signals."""

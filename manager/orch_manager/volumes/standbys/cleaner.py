@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable
-from contextlib import suppress
+from functools import partial
 from typing import Final
 
+from orch_manager import background
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
@@ -92,26 +93,25 @@ class SnapshotCleaner:
         """Runs while this manager leads."""
         try:
             async with TaskGroup() as tasks:
-                while True:
-                    self._wake.clear()
-                    if self._transferred:
-                        tasks.create_task(self._find(sorted(self._transferred)), name="snapshot-search")
-                        self._transferred.clear()
-                    for node_id in self._due.keys() - self._busy_nodes:
-                        if self._store.get(Node, node_id) is None:
-                            for volume in list(self._nodes_by_volume):
-                                self._forget(node_id, volume)
-                            del self._due[node_id]
-                        elif node_id in self._registry.sessions:
-                            self._busy_nodes.add(node_id)
-                            tasks.create_task(self._clean_node(node_id), name="snapshot-cleanup")
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(_POLL_S if self._due else None):
-                            await self._wake.wait()
-                    await asyncio.sleep(_PAUSE_S)
+                await background.repeat("snapshot-cleaner", partial(self._step, tasks), self._wake, pause_s=_PAUSE_S)
         finally:
             for memory in (self._nodes_by_volume, self._due, self._removed_at_ms, self._transferred, self._busy_nodes):
                 memory.clear()
+
+    async def _step(self, tasks: TaskGroup) -> float | None:
+        """Starts the searches and cleanups that are due. A node that is not connected stays due."""
+        if self._transferred:
+            tasks.create_task(self._find(sorted(self._transferred)), name="snapshot-search")
+            self._transferred.clear()
+        for node_id in self._due.keys() - self._busy_nodes:
+            if self._store.get(Node, node_id) is None:
+                for volume in list(self._nodes_by_volume):
+                    self._forget(node_id, volume)
+                del self._due[node_id]
+            elif node_id in self._registry.sessions:
+                self._busy_nodes.add(node_id)
+                tasks.create_task(self._clean_node(node_id), name="snapshot-cleanup")
+        return _POLL_S if self._due else None
 
     async def _find(self, volumes: Collection[str]) -> None:
         for volume in volumes:
@@ -154,7 +154,7 @@ class SnapshotCleaner:
         except (OrchError, TimeoutError) as error:
             _log.warning("standby.deletion_failed", volume=volume, node=node_id, reason=str(error) or "timed out")
         except Exception as error:  # a snapshot must not stop the leader
-            _log.exception("standby.deletion_failed", error)
+            background.report_error("snapshot-cleaner", error)
 
     async def _delete(self, streams: TransferStreams, node_id: str, volume: str) -> None:
         what = f"cannot delete old snapshots of {volume}"

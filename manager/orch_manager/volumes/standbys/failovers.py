@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final, Protocol
 
+from orch_manager import background
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.leases import Leases, has_failover
 from orch_manager.state.task_states import node_is_up
@@ -29,8 +30,8 @@ from orch_support.cancellation import CancellationGuard, TaskGroup
 from orch_support.units import format_duration_ms
 
 _log = loggers.get("leases")
-#: How often the leases are examined between two renewals.
-_CHECKS_PER_RENEWAL: Final = 2
+#: How often the leases are checked, which is several times between two renewals.
+_CHECK_S: Final = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 2 / 1000
 #: How often the checks of a failover run for healthy nodes. With very many volumes, the pause grows to this multiple of
 #: the time that the checks took.
 _PREDICTION_PERIOD_S: Final = 5.0
@@ -112,19 +113,19 @@ class AutomaticFailovers:
         try:
             with closing(self._store.signal(Volume)) as signal:
                 async with TaskGroup() as tasks:
-                    while True:
-                        on_btrfs = self._store.find(Volume, btrfs=True)  # `failover` requires `standby`
-                        records = [each for each in on_btrfs if each.spec.HasField("failover")]
-                        await self._examine(records, tasks)
-                        if not records:
-                            await signal.wait()
-                        await asyncio.sleep(defaults.LEASE_MS / defaults.LEASE_RENEWALS / _CHECKS_PER_RENEWAL / 1000)
+                    await background.repeat("failovers", partial(self._step, tasks), signal.wake, pause_s=_CHECK_S)
         finally:
             self.troubles = ()
             self._running.clear()
             self._failures.clear()
             self._unleased_since_s.clear()
             self._predicted, self._prediction_due_s = {}, 0.0
+
+    async def _step(self, tasks: TaskGroup) -> float | None:
+        on_btrfs = self._store.find(Volume, btrfs=True)  # `failover` requires `standby`
+        records = [each for each in on_btrfs if each.spec.HasField("failover")]
+        await self._examine(records, tasks)
+        return _CHECK_S if records else None
 
     def _copies(self, records: Sequence[Volume]) -> list[VolumeCopy]:
         volumes = volumes_of_records(self._store, *records)
@@ -175,7 +176,7 @@ class AutomaticFailovers:
                     with suppress(OrchError), CancellationGuard():  # The volume has changed since it was listed.
                         predicted |= await self._predict_group(volume)
         except Exception as error:  # A faulty check must not stop the real failovers.
-            _log.exception("volume.failover_check_crashed", error)
+            background.report_error("failovers", error)
         self._predicted = predicted
         now_s = self._clock.monotonic_s()
         self._prediction_due_s = now_s + max(_PREDICTION_PERIOD_S, _PREDICTION_REST * (now_s - started_s))
@@ -257,7 +258,7 @@ class AutomaticFailovers:
             if isinstance(error, OrchError):
                 _log.warning("volume.failover_failed", volume=copy.volume, reason=error)
             else:
-                _log.exception("volume.failover_crashed", error)
+                background.report_error("failovers", error)
             self._failures[copy.id] = error.why if isinstance(error, OrchError) else "see the leader's log"
             # Pause before the next attempt, so that a node that has returned can renew its lease.
             await asyncio.sleep(configured_lease_ms(self._store) / 1000 / 2)

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from orch_manager import background
 from orch_manager.control_loops.data_safety.copies import dependent_tasks
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.image_copies import ImageCopies
@@ -107,5 +108,5 @@ class StandbyImages:
             advice = "the snapshots continue, but a failover would have to fetch it; check its registry and its login"
             self._failures[key] = LastingFailure(why=why, advice=advice)
         except Exception as error:  # an image must not stop the leader
-            _log.exception("standby.image_failed", error)
+            background.report_error("standbys", error)
         self._due_s[key] = self._clock.monotonic_s() + wait_ms / 1000

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
+from orch_manager import background
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.errors import translate_errors
@@ -123,20 +124,10 @@ class _Runner:
                     self._on_event(event)
 
             self._tasks.create_task(follow(), name="standby-changes")
-            while True:
-                self._wake.clear()
-                wait_s: float | None = defaults.STANDBY_RETRY_MS / 1000
-                try:
-                    with CancellationGuard():
-                        wait_s = await self._start_due() if self._copy_ids else None
-                except OrchError as error:
-                    _log.warning("standby.planning_failed", reason=error)
-                except Exception as error:  # the next leader would fail on the same state
-                    _log.exception("standby.planning_failed", error)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s):
-                        await self._wake.wait()
-                await asyncio.sleep(_PAUSE_S)
+            await background.repeat("standbys", self._step, self._wake, pause_s=_PAUSE_S)
+
+    async def _step(self) -> float | None:
+        return await self._start_due() if self._copy_ids else None
 
     # ---- what is due -------------------------------------------------------------------------------
 
@@ -223,7 +214,7 @@ class _Runner:
         except OrchError as error:
             _log.warning("standby.planning_failed", reason=error)
         except Exception as error:  # the next leader would fail on the same state
-            _log.exception("standby.planning_failed", error)
+            background.report_error("standbys", error)
         self._clearing.discard(node_id)
 
     async def _is_on_disk(self, copy_id: str) -> bool:
@@ -316,10 +307,7 @@ class _Runner:
                     await self._record_failure(plan.group, failure, attempts)
         except Exception as error:  # nothing is on record, so the snapshot is still due
             attempts.add_failure(self._clock.monotonic_s(), plan.group.standby_period_ms)
-            if isinstance(error, OrchError):
-                _log.warning("standby.interrupted", volumes=list(plan.group.volumes), reason=error)
-            else:
-                _log.exception("standby.crashed", error)
+            background.report_error("standbys", error)
         self._wake.set()
 
     async def _send(self, plan: _Plan, target: str, attempts: Attempts) -> OrchError | None:
