@@ -87,6 +87,8 @@ def test_only_the_loss_of_the_quorum_ends_a_lease(tmp_path: Path, busybox: str) 
         playground.recover(90)
         assert wait_for_lease(playground) == node
 
+        if playground.leader() == first:  # The nodes would still be waiting for the silent leader in the next step.
+            first, second = second, first
         playground.power_off(first)  # as in `orch node upgrade --force`
         wait_for(lambda: not playground.info().tolerates, "the leader to miss a manager", 60)
         playground.playground("kill", playground.node_layout(second).hostname, "--part", "orchd", "--signal", "TERM")
