@@ -158,8 +158,6 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
                 on_progress=show,
             )
     print_restored(restored)
-    if arguments.at and not arguments.new_name:
-        note(f"A later restore uses the newest backup. If this data is right, run: orch backup run {arguments.name}")
     return EXIT_OK
 
 

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from orch_agent.backups.service import _Step
-from orch_cli.commands import backup, volume_transfer
+from orch_cli.commands import backup
 from orch_cli.handler import CommandHandler
 from orch_cli.output.transfers import describe_transfer
 from orch_proto.backups_pb2 import BackupCall
@@ -30,19 +30,17 @@ def test_progress_names_the_step_and_its_subject(name: str, volume: str, subject
     [
         (backup.LS, "", "orch backup target set URL"),
         (backup.LS, "typo", "no backup of typo"),
-        (volume_transfer.RESTORE, "db --at 3h", "orch backup run db"),
     ],
 )
 def test_the_next_step_is_named(
     handler: CommandHandler, words: str, hint: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """An empty table is explained. After a return to earlier data, the newest backup still has the mistake."""
+    """An empty table is explained."""
     cluster = AsyncMock()
     cluster.backups.list.return_value = []
     cluster.cluster.info.return_value.troubled_backups = []
     cluster.cluster.info.return_value.cluster.recovery_mode_since_unix_ms = 0
-    for module in (backup, volume_transfer):
-        monkeypatch.setattr(module, "connect", lambda _: nullcontext(cluster))
+    monkeypatch.setattr(backup, "connect", lambda _: nullcontext(cluster))
     parser = argparse.ArgumentParser()
     handler.configure(parser)
     asyncio.run(handler.run(parser.parse_args(words.split())))
