@@ -1,6 +1,6 @@
 """Checks the references to source code in all Markdown pages, and those to pages in the source code.
 
-A path may omit leading directories (``scheduler/loop.py``) and may name a function or class (``loop.py:step``).
+A path may omit leading directories (``allocator/loop.py``) and may name a function or class (``loop.py:step``).
 """
 
 import os

@@ -8,8 +8,8 @@ from __future__ import annotations
 import statistics
 import time
 
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import place
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.specs_pb2 import NodeAvailability

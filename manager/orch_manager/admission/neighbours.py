@@ -10,7 +10,7 @@ import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 
 from orch_manager.admission.permissions import volume_owner
-from orch_manager.control_loops.allocator.planning import cluster_range_check
+from orch_manager.ipam.planning import cluster_range_check
 from orch_manager.state.objects import used_ids
 from orch_manager.state.owners import all_teams
 from orch_manager.state.queries import label_of, name_of

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from typing import Final
 
-from orch_manager.control_loops.scheduler.filters import Requirements
-from orch_manager.control_loops.scheduler.nodes import NodeInfo
-from orch_manager.control_loops.scheduler.volume_affinity import broken_rule
+from orch_manager.scheduling.filters import Requirements
+from orch_manager.scheduling.nodes import NodeInfo
+from orch_manager.scheduling.volume_affinity import broken_rule
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of

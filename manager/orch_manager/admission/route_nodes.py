@@ -5,16 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from orch_manager.admission.ports import (
-    ROUTE_PORTS,
-    describe_processes,
-    has_routes,
-    is_blocked,
     is_route_port,
     new_ports,
-    try_ports,
 )
 from orch_manager.admission.standalone import is_starting
-from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.routes import ingress_nodes
@@ -26,7 +20,7 @@ from orch_model.services.modes import mention
 from orch_model.services.task_counts import down_nodes
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_HOST, PortConfig
+from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition
 
@@ -110,27 +104,3 @@ def _node_warnings(nodes: Sequence[Node], route: str, what: str) -> list[str]:
     if len(problems) > 3:
         return [*problems[:3], f"{len(problems) - 3} more nodes cannot serve routes: see orch status"]
     return problems
-
-
-async def check_proxy_ports(
-    reader: StoreReader, calls: NodeCallClient, specs: Iterable[ServiceSpec], what: str
-) -> None:
-    """Rejects the cluster's first routes if another process already uses port 80 or 443 on the ingress nodes.
-
-    The request fails if the port is in use on all ingress nodes, or on one that is a manager. A single worker also
-    reports such a process in its node description, so `check_route_nodes` warns about that case.
-    """
-    first = next((route_name(route) for spec in specs for route in spec.endpoint.routes), "")
-    if not first or has_routes(reader):
-        return
-    serving = {node.id for node in ingress_nodes(reader)}
-    ports = [PortConfig(published_port=port, protocol=PORT_PROTOCOL_TCP) for port in ROUTE_PORTS]
-    nodes = [node for node in calls.ready_nodes() if node.id in serving]
-    answers = await try_ports(calls, nodes, ports)
-    for number, port in enumerate(ROUTE_PORTS):
-        if is_blocked(answers, number, needed_on=nodes):
-            processes = describe_processes(answers, number)
-            advice = "stop that process, or leave its node out: orch cluster update --ingress-constraint"
-            raise FailedPrecondition(
-                what, f"routes need port {port}/tcp, which is taken by {processes}", advice, route=first
-            )

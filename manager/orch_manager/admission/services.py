@@ -7,7 +7,7 @@ A request passes these steps in order (docs/internals/manager.md):
 3. `completed_spec` applies defaults and resolves references.
 4. `admit_services` checks the team's permissions and conflicts. It runs again in the transaction that stores the
    result.
-5. `ports.check_host_ports` and `route_nodes.check_proxy_ports` ask the nodes about new ports.
+5. `stacks.port_probes` asks the nodes about new ports.
 6. `quotas.check_quotas` checks the new totals.
 7. `access_rules.admit_access_rules` finds and checks the access rules that the request declares.
 """
@@ -35,8 +35,8 @@ from orch_manager.admission.standalone import (
     is_starting,
     model_of,
 )
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import TakenAddresses, check_attachments
+from orch_manager.ipam.addresses import AllocationError
+from orch_manager.ipam.planning import TakenAddresses, check_attachments
 from orch_manager.state import task_states
 from orch_manager.state.containers import is_stopped_container
 from orch_manager.state.objects import copy_spec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
-from orch_manager.control_loops.scheduler.nodes import host_ports
+from orch_manager.scheduling.nodes import host_ports
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
 from orch_manager.state.queries import name_of

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
-from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
+from orch_manager.ipam.addresses import AllocationError, check_subnet
 from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, TEAM_LABEL, socket_access
 from orch_model.generic_resources import reservation_problems

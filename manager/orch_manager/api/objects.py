@@ -1,7 +1,7 @@
 """Handles the API calls that create, update, scale and remove individual objects.
 
 Each request is checked, written in one transaction and logged. `service_preparation` asks the nodes about a service
-before that transaction, and `object_writes` has the rules that apply inside it.
+before that transaction, and `objects.writes` has the rules that apply inside it.
 """
 
 from __future__ import annotations
@@ -13,35 +13,35 @@ from typing import Any, Final
 
 from orch_manager.admission.access_rules import declare_access_rules
 from orch_manager.admission.privileges import audit_grants, describe_grants
-from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.standalone import is_starting
 from orch_manager.admission.volume_policies import (
     check_policies,
     policy_labels,
     write_policy_labels,
 )
-from orch_manager.api.nodes import NEW_TOKEN_WARNING, NodeRules, removal_problem
-from orch_manager.api.object_checks import (
+from orch_manager.authorization.lookup import resolve
+from orch_manager.authorization.scope import rechecked
+from orch_manager.clock import Clock, IdSource
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.errors import translate_errors
+from orch_manager.objects.checks import (
     check_spec,
     check_version,
     has_same_settings,
 )
-from orch_manager.api.object_writes import admit_new, replace_spec, write_removal
-from orch_manager.api.service_changes import restart_or_rollback_spec, with_requested_run, write_scales, write_spec
-from orch_manager.api.service_preparation import prepare_service
-from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.scope import rechecked
-from orch_manager.clock import Clock, IdSource
-from orch_manager.control_loops.data_safety.writes import data_warnings
-from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.errors import translate_errors
+from orch_manager.objects.nodes import NEW_TOKEN_WARNING, NodeRules, removal_problem
+from orch_manager.objects.service_changes import restart_or_rollback_spec, with_requested_run, write_scales, write_spec
+from orch_manager.objects.service_preparation import prepare_service
+from orch_manager.objects.writes import admit_new, replace_spec, write_removal
 from orch_manager.releases.pauses import with_update_paused, with_update_running
 from orch_manager.releases.pod_revisions import Member, rollbacks_of_mates
 from orch_manager.releases.pods import steered_service
 from orch_manager.releases.promotion import with_requested_promotion
+from orch_manager.scheduling.data_safety.writes import data_warnings
 from orch_manager.stacks.history import RequestOrigin
 from orch_manager.stacks.images import check_restorable
 from orch_manager.stacks.membership import StackMembership, current_author
+from orch_manager.stacks.port_probes import check_proxy_ports
 from orch_manager.stacks.snapshots import declaration
 from orch_manager.stacks.write_plans import plan_write
 from orch_manager.state.image_platforms import with_platforms_of

@@ -14,10 +14,10 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
 from orch_manager.authorization.scope import rechecked
 from orch_manager.control_loops.orchestrator.rebalance_moves import update_obstacle
-from orch_manager.control_loops.scheduler.balance import Movable, plan_moves
-from orch_manager.control_loops.scheduler.filters import explain
-from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.errors import translate_errors
+from orch_manager.scheduling.balance import Movable, plan_moves
+from orch_manager.scheduling.filters import explain
+from orch_manager.scheduling.nodes import NodeSet
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
-from orch_manager.api.log_stream import LogStream
-from orch_manager.api.log_targets import LogTargets
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.scope import check_again
+from orch_manager.logs.stream import LogStream
+from orch_manager.logs.targets import LogTargets
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states

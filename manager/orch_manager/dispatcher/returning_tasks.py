@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.releases.revision_choice import serving_service
+from orch_manager.scheduling.eviction import eviction_from
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import has_unavailable_volume
 from orch_manager.store.schema import copy_of
@@ -73,8 +72,7 @@ def _is_wanted(transaction: Transaction, task: Task, node: Node) -> bool:
         # During a paused update, an old task is kept too. Otherwise the update would spread through its replacement.
         is_current = task.spec_version == serving_service(service).spec_version or has_paused_update(service)
         is_current |= has_canary(service) and task.spec_version == service.previous.spec_version
-    context = ServiceContext(service, (), {node.id: node}, transaction.now_unix_ms)
-    return is_current and not eviction_of(task, context).reason
+    return is_current and not eviction_from(node, task, service, transaction.now_unix_ms).reason
 
 
 def _has_taken_over(successor: Task, node_id: str) -> bool:

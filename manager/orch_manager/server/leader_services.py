@@ -22,7 +22,7 @@ from orch_manager.control_loops.orchestrator.scale_to_zero import IdleScaler
 from orch_manager.control_loops.route_health.examiner import TaskExaminer
 from orch_manager.control_loops.route_health.loop import RouteHealthChecker
 from orch_manager.control_loops.runner import LoopRunner
-from orch_manager.control_loops.scheduler.loop import Scheduler
+from orch_manager.control_loops.scheduler import Scheduler
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.network_checks.checker import NetworkChecker

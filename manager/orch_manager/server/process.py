@@ -18,7 +18,6 @@ from orch_manager.api.autolock import Autolock
 from orch_manager.api.backups import BackupApi
 from orch_manager.api.cluster import ClusterApi
 from orch_manager.api.listing import Lister
-from orch_manager.api.nodes import NodeRules
 from orch_manager.api.notification_receivers import ReceiverApi
 from orch_manager.api.objects import ObjectApi
 from orch_manager.api.service import ControlService
@@ -49,6 +48,7 @@ from orch_manager.members.view import is_leader
 from orch_manager.migration.migrator import Migrator
 from orch_manager.migration.participant import Participant
 from orch_manager.notifications.notifier import Notifier
+from orch_manager.objects.nodes import NodeRules
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, ObjectCollector, RaftObserver, StateCollector
 from orch_manager.relay.broker import RelayBroker

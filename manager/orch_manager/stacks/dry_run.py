@@ -13,11 +13,11 @@ from typing import Final
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.slot_table import Slots
-from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import Placement, place
-from orch_manager.control_loops.scheduler.pods import place_pod
 from orch_manager.releases.pods import steered_service
+from orch_manager.scheduling.filters import Requirements, explain, first_rejection
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import Placement, place
+from orch_manager.scheduling.pods import place_pod
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.store.schema import StoreObject, copy_of

@@ -11,8 +11,8 @@ from typing import Any
 
 from orch_manager.admission.neighbours import check_team_subnets
 from orch_manager.clock import IdSource
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan
+from orch_manager.ipam.addresses import AllocationError
+from orch_manager.ipam.planning import SubnetPlan
 from orch_manager.stacks import pruning
 from orch_manager.stacks.changes import field_changes
 from orch_manager.stacks.snapshots import content_ids

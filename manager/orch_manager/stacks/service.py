@@ -12,19 +12,17 @@ from itertools import islice
 
 from orch_manager.admission import validation
 from orch_manager.admission.policy_warnings import policy_warnings
-from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.privileges import audit_grants
 from orch_manager.admission.quotas import check_quotas
-from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.scope import check_again, rechecked
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.control_loops.orchestrator.decisions import SetDesired
 from orch_manager.control_loops.orchestrator.writes import set_desired
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.releases.migrations import awaited_migration_tasks
+from orch_manager.scheduling.data_safety.writes import data_warnings
 from orch_manager.stacks.deploy import DeploymentPlanner
 from orch_manager.stacks.dry_run import DryRun
 from orch_manager.stacks.image_volumes import images_to_read, read_image_volumes
@@ -32,6 +30,7 @@ from orch_manager.stacks.images import Pin, ResolvedImages, check_restorable, pi
 from orch_manager.stacks.masking import masked
 from orch_manager.stacks.parts import Deployment
 from orch_manager.stacks.platform_lookup import PlatformLookup
+from orch_manager.stacks.port_probes import check_host_ports, check_proxy_ports, ports_to_try
 from orch_manager.stacks.rollback import release_to_restore
 from orch_manager.stacks.route_ports import read_exposed_ports
 from orch_manager.stacks.stopping import describe_set_stopped, write_stopped

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from orch_manager.control_loops.data_safety.copies import dependent_tasks, is_lost_with_node
-from orch_manager.control_loops.data_safety.survey import may_run, needs_its_data
+from orch_manager.scheduling.data_safety.copies import dependent_tasks, is_lost_with_node
+from orch_manager.scheduling.data_safety.survey import may_run, needs_its_data
 from orch_manager.state import task_states
 from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.copies import (

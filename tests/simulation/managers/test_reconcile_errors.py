@@ -11,10 +11,10 @@ import pytest
 from orch_manager.control_loops.allocator.loop import Allocator
 from orch_manager.control_loops.cleanup import reaper, removal
 from orch_manager.control_loops.orchestrator import slots
-from orch_manager.control_loops.scheduler import placement
-from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.dispatcher import assignments, feed, task_statuses
 from orch_manager.dispatcher.service import _Stream
+from orch_manager.scheduling import placement
+from orch_manager.scheduling.nodes import NodeSet
 from orch_manager.service_status.task_progress import evaluate_service
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction

@@ -23,9 +23,9 @@ from orch_agent.logs.log_lookup import find_logs
 from orch_agent.logs.log_retention import Retention
 from orch_agent.logs.log_store import LogStore
 from orch_agent.session.log_streams import LogStreams
-from orch_manager.api.log_notices import Summaries
 from orch_manager.api.streams import StreamApi
-from orch_manager.relay.log_merge import LineMerger
+from orch_manager.logs.merge import LineMerger
+from orch_manager.logs.notices import Summaries
 from orch_manager.state.owners import all_teams
 from orch_manager.teams.calls import remove_team, set_team
 from orch_model.labels import NAMESPACE_LABEL

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_manager.api.object_checks import has_same_settings
 from orch_manager.notifications.decisions import Timers, decide
+from orch_manager.objects.checks import has_same_settings
 from orch_model.status.diagnosis import known_route_problems
 from orch_model.status.problem import Severity
 from orch_proto import types_pb2 as types

@@ -333,7 +333,7 @@ def test_a_retry_stops_at_the_first_tasks_of_a_service_that_still_find_no_node()
             await loops.deploy(stack(service("small", 1), service("large", replicas, memory_mib=30_000)))
             await loops.settle()
             placed = len(loops.serving("shop_large"))
-            with lines_run("orch_manager.control_loops.scheduler.filters") as lines:
+            with lines_run("orch_manager.scheduling.filters") as lines:
                 await loops.fail(loops.serving("shop_small")[0])
                 await loops.settle()
             await loops.create(node(4))

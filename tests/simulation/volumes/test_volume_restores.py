@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from orch_manager.control_loops.scheduler.loop import Scheduler
+from orch_manager.control_loops.scheduler import Scheduler
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED
 from orch_manager.volumes.backups import records

@@ -18,7 +18,7 @@ from orch_manager.control_loops.cleanup.removal import RemovalLoop
 from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
-from orch_manager.control_loops.scheduler.loop import Scheduler
+from orch_manager.control_loops.scheduler import Scheduler
 from orch_manager.releases.stack_phases import StackPhaseRecorder
 from orch_manager.stacks.deploy import DeploymentPlanner
 from orch_manager.stacks.images import ResolvedImages

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from functools import cache, partial
 from itertools import filterfalse
 
-from orch_manager.control_loops.data_safety.copies import is_lost_with_node
 from orch_manager.releases.stack_releases import needed_ids
+from orch_manager.scheduling.data_safety.copies import is_lost_with_node
 from orch_manager.state import task_states
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
 from orch_manager.state.reconcile_errors import attempt, tolerate

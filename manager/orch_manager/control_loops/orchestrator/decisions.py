@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from orch_manager.releases.first_batch import Heartbeats
+from orch_manager.scheduling.eviction import Eviction, eviction_from
 from orch_manager.state import task_states
 from orch_model.services.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task, TaskMove
@@ -162,3 +163,7 @@ class ServiceContext:
     def heartbeats(self) -> Heartbeats:
         """The time of each node's last heartbeat."""
         return Heartbeats(self.now_ms, self.silence_s, self.first_batch_age_ms)
+
+    def eviction_of(self, task: Task) -> Eviction:
+        """Returns whether one of the service's tasks must leave its node, now or after a grace period."""
+        return eviction_from(self.nodes.get(task.node_id), task, self.service, self.now_ms)

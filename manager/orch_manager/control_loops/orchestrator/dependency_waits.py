@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from orch_manager.control_loops.data_safety.survey import follows_data
-from orch_manager.control_loops.data_safety.writes import wait_for_data
 from orch_manager.control_loops.orchestrator import sidecars
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.control_loops.orchestrator.reconcilers import global_nodes
@@ -18,6 +16,8 @@ from orch_manager.releases import dependencies
 from orch_manager.releases.migrations import with_migrations_checked
 from orch_manager.releases.pods import pod_obstacle, rollout_members, waiting_together
 from orch_manager.releases.stops import with_start_checked
+from orch_manager.scheduling.data_safety.survey import follows_data
+from orch_manager.scheduling.data_safety.writes import wait_for_data
 from orch_manager.state.pods import pod_services
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import Slot, is_global, is_stopped, slot_of

@@ -26,11 +26,10 @@ from typing import Final
 
 from orch_manager.control_loops.orchestrator import rolling_update, stable_revision, update_progress
 from orch_manager.control_loops.orchestrator.decisions import ServiceContext
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import desired_replicas, is_eligible
-from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.releases.first_batch import monitored_until_ms
 from orch_manager.releases.revision_choice import is_paused_or_at_canaries
+from orch_manager.scheduling.filters import Requirements, meets_placement
 from orch_manager.state import task_states
 from orch_model.services.canary import has_canary
 from orch_model.services.job_completions import JobSlot, SlotState, current_run
@@ -376,5 +375,5 @@ def _can_rest(task: Task, context: ServiceContext) -> bool:
     placement = context.service.spec.task.placement
     if placement.max_replicas_per_node and task.spec.placement != placement:
         return False  # Whether the task may stay on its node depends on the other slots.
-    eviction = eviction_of(task, context)
+    eviction = context.eviction_of(task)
     return not eviction.reason and not eviction.grace_end_ms

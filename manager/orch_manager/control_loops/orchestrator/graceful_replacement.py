@@ -12,7 +12,6 @@ from dataclasses import replace
 from typing import TypeGuard
 
 from orch_manager.control_loops.orchestrator.decisions import Action, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import stays_with_volumes
 from orch_model.services import restart
@@ -52,7 +51,7 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
         return {}  # no replacement can run on another node
     serving = serving_tasks(context)
     policy = spec.task.restart
-    leaving = [task for task in serving if eviction_of(task, context).reason]
+    leaving = [task for task in serving if context.eviction_of(task).reason]
     if not leaving or not restart.decide_restart(leaving[0], (), policy, context.now_ms).restart:
         return {}  # there is no replacement to wait for
     if starts_first:

@@ -20,7 +20,6 @@ from itertools import filterfalse, islice
 
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
 from orch_manager.state import task_states
 from orch_model.job_runs import describe_run, is_between_runs
@@ -128,7 +127,7 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
 
 def _eviction_reason(task: Task, context: ServiceContext, decisions: Decisions) -> str:
     """Returns why a task must leave its node now, or "". The end of a grace period becomes a timer in `decisions`."""
-    reason, recheck_ms = eviction_of(task, context)
+    reason, recheck_ms = context.eviction_of(task)
     if recheck_ms:
         decisions.wake_at(recheck_ms)
     return reason

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator import rolling_update
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetMove
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.releases.revision_choice import serving_service
 from orch_manager.state import task_states
 from orch_model.events import failure_text
@@ -70,7 +69,7 @@ def decide(context: ServiceContext) -> Decisions:
 
 def _may_stay(task: Task, context: ServiceContext) -> bool:
     """Returns whether a task could keep serving if its move were abandoned."""
-    return task_states.is_serving(task) and not eviction_of(task, context).reason
+    return task_states.is_serving(task) and not context.eviction_of(task).reason
 
 
 def _abandon(old: Task, new: Task | None, problem: str, decisions: Decisions) -> None:
@@ -95,7 +94,7 @@ def _failure(new: Task | None, context: ServiceContext, decisions: Decisions) ->
     if new.status.unschedulable or new.status.blocked_by_old_task:
         return f"the new task cannot start: {new.status.message}"
     config = context.service.spec.update
-    problem, grace_end_ms = eviction_of(new, context)
+    problem, grace_end_ms = context.eviction_of(new)
     if problem or grace_end_ms:
         return problem or "that node is down"
     if new.status.state == task_states.RUNNING:

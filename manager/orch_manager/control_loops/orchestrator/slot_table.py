@@ -23,7 +23,6 @@ from orch_manager.control_loops.orchestrator import graceful_replacement
 from orch_manager.control_loops.orchestrator.decisions import (
     ServiceContext,
 )
-from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.releases.first_batch import FirstBatch
 from orch_manager.releases.revision_choice import (
     Reach,
@@ -33,6 +32,7 @@ from orch_manager.releases.revision_choice import (
     serving_service,
     shares_slots,
 )
+from orch_manager.scheduling.filters import Requirements, meets_placement
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.constraints import constraints_of, first_violated

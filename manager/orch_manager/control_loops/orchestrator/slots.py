@@ -35,7 +35,6 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetGracefulReplacement,
     slot_of_action,
 )
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots, eligible_nodes
 from orch_manager.releases.first_batch import has_crashed_unchecked
 from orch_manager.releases.revision_choice import (
@@ -73,7 +72,7 @@ def target_nodes(context: ServiceContext) -> set[str]:
         task.node_id
         for task in context.tasks
         if task_states.should_run(task)
-        and not eviction_of(task, context).reason
+        and not context.eviction_of(task).reason
         and not _constraint_problem(task, context)
     }
     return occupied.union(eligible_nodes(context.service, context.nodes))
@@ -209,7 +208,7 @@ def _leaving_tasks(slots: Slots, live: list[Task], decisions: Decisions) -> Iter
     """
     context = slots.context
     for task in live:
-        eviction = eviction_of(task, context)
+        eviction = context.eviction_of(task)
         if task_states.is_terminal(task):
             if _may_be_repeated(slots, task) and task_states.is_delayed(task, context.now_ms):
                 # The task was rejected while being prepared in advance. Its restart delay still applies.
@@ -397,7 +396,7 @@ def _track_graceful_replacements(slots: Slots, decisions: Decisions, shut_down: 
                 decisions.actions.append(SetGracefulReplacement(task, is_active))
             needs_successor = is_deferred and not has_successor
             if needs_successor and graceful_replacement.drains_start_first(context):
-                reason = f"replaces a task: {eviction_of(task, context).reason}"
+                reason = f"replaces a task: {context.eviction_of(task).reason}"
                 is_stable = _is_paused(slots) and belongs_to(task, slots.service.previous)
                 decisions.actions.append(Create(slot, reason, is_stable=is_stable))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.control_loops.orchestrator.slots import start_ready_tasks
 from orch_manager.state import task_states
@@ -58,7 +57,7 @@ def _keep_running(context: ServiceContext, task: Task, decisions: Decisions) -> 
     """
     if not task_states.should_run(task):
         return
-    eviction = eviction_of(task, context).reason
+    eviction = context.eviction_of(task).reason
     has_ended = bool(eviction) or task_states.is_terminal(task)
     if task_states.is_delayed(task, context.now_ms) or not has_ended:
         # Wait until the allocator has added the static addresses.

@@ -14,7 +14,6 @@ from orch_manager.control_loops.orchestrator.decisions import (
     Decisions,
     ServiceContext,
 )
-from orch_manager.control_loops.orchestrator.node_drain import eviction_of
 from orch_manager.control_loops.orchestrator.slot_table import Slots
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import stays_with_volumes
@@ -118,7 +117,7 @@ def count_unplaced_before(slots: Slots, outdated: Iterable[Slot]) -> int:
         if last is None:
             return True
         was_down = not belongs_to(last, slots.service) and (has_crashed(last) or not last.running_since_unix_ms)
-        was_evicted = not last.replaced_for and bool(eviction_of(last, slots.context).reason)
+        was_evicted = not last.replaced_for and bool(slots.context.eviction_of(last).reason)
         return is_tried and (was_down or was_evicted)
 
     blameless = {*outdated, *filter(has_no_node_to_return_to, slots.live)}

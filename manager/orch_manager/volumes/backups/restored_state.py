@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.ca.roots import expiry_ms
-from orch_manager.control_loops.data_safety.copies import is_lost_with_node
+from orch_manager.scheduling.data_safety.copies import is_lost_with_node
 from orch_manager.state.volumes.backups import policy_of, settings_of
 from orch_manager.state.volumes.copies import (
     CURRENT,

@@ -8,11 +8,11 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.authorization.ownership import out_of_scope
-from orch_manager.control_loops.data_safety.copies import dependent_tasks
-from orch_manager.control_loops.data_safety.survey import Survey
-from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
-from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.releases.revision_choice import is_lost
+from orch_manager.scheduling.data_safety.copies import dependent_tasks
+from orch_manager.scheduling.data_safety.survey import Survey
+from orch_manager.scheduling.filters import FILTERS, Requirements
+from orch_manager.scheduling.nodes import NodeInfo, NodeSet
 from orch_manager.state import queries, task_states
 from orch_manager.state.owners import owner_by_name, team_of
 from orch_manager.state.pods import member_examples

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from orch_manager import background
-from orch_manager.control_loops.data_safety.copies import dependent_tasks
 from orch_manager.dispatcher.node_liveness import SessionRegistry
 from orch_manager.relay.image_copies import ImageCopies
 from orch_manager.releases.local_images import needed_specs
+from orch_manager.scheduling.data_safety.copies import dependent_tasks
 from orch_manager.state.logins import credentials_for
 from orch_manager.state.pods import member_examples
 from orch_manager.state.volumes.copies import node_name

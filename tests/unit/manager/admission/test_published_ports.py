@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from orch_manager.admission.ports import check_host_ports
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.stacks.port_probes import check_host_ports
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, PortProbe, PortsTryResult
 from orch_proto.objects_pb2 import Node

@@ -6,8 +6,8 @@ from contextvars import copy_context
 
 import pytest
 
-from orch_manager.api.log_targets import LogTargets
 from orch_manager.authorization.lookup import find_target, resolve
+from orch_manager.logs.targets import LogTargets
 from orch_manager.state.queries import predicate
 from orch_manager.store.tables import State
 from orch_model.labels import NAMESPACE_LABEL

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager.control_loops.allocator.addresses import (
+from orch_manager.control_loops.allocator.ports import PortAllocations
+from orch_manager.ipam.addresses import (
     AllocationError,
     NetworkAllocations,
     SubnetAllocations,
     check_subnet,
     choose_subnet,
 )
-from orch_manager.control_loops.allocator.planning import unique_local_pool
-from orch_manager.control_loops.allocator.ports import PortAllocations
+from orch_manager.ipam.planning import unique_local_pool
 from orch_proto.types_pb2 import IpamPool, PortConfig, PublishMode
 
 _INGRESS = PublishMode.PUBLISH_MODE_INGRESS

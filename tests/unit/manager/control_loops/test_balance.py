@@ -9,8 +9,8 @@ from itertools import product
 
 import pytest
 
-from orch_manager.control_loops.scheduler.balance import Movable, plan_moves
-from orch_manager.control_loops.scheduler.nodes import NodeSet
+from orch_manager.scheduling.balance import Movable, plan_moves
+from orch_manager.scheduling.nodes import NodeSet
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST

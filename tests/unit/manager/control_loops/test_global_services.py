@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import place
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability

@@ -9,11 +9,12 @@ from itertools import product
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.admission.ports import PortCheck, ports_to_try
+from orch_manager.admission.ports import PortCheck
 from orch_manager.control_loops.allocator.ports import PortAllocations
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import place
 from orch_manager.stacks.dry_run import DryRun
+from orch_manager.stacks.port_probes import ports_to_try
 from orch_manager.state.volumes.copies import CURRENT
 from orch_manager.store.tables import State
 from orch_model.network.published_ports import PortIndex

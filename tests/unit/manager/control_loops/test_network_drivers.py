@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.control_loops.allocator.addresses import AllocationError, SubnetAllocations
-from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
-from orch_manager.control_loops.scheduler.filters import Requirements, first_rejection
-from orch_manager.control_loops.scheduler.nodes import NodeInfo
+from orch_manager.ipam.addresses import AllocationError, SubnetAllocations
+from orch_manager.ipam.planning import SubnetPlan, check_attachments
+from orch_manager.scheduling.filters import Requirements, first_rejection
+from orch_manager.scheduling.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 from orch_model.ingress.rules import mismatches

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
+from orch_manager.ipam.addresses import AllocationError
+from orch_manager.ipam.planning import SubnetPlan, check_attachments
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service

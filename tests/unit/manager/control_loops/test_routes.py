@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import additional_pool, automatic_subnet
+from orch_manager.ipam.addresses import AllocationError
+from orch_manager.ipam.planning import additional_pool, automatic_subnet
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.transaction import PendingState
 from orch_model.network.host_routes import summarize

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import place
 from orch_manager.state import task_states
 from orch_manager.state.image_platforms import of_architecture, set_platforms
 from orch_model.services.constraints import ConstraintSyntaxError, parse

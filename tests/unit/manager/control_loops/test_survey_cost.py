@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from orch_manager.control_loops.data_safety import survey
-from orch_manager.control_loops.data_safety.writes import data_warnings, wait_for_data
 from orch_manager.releases.revisions import revise
+from orch_manager.scheduling.data_safety import survey
+from orch_manager.scheduling.data_safety.writes import data_warnings, wait_for_data
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.volumes.copies import CURRENT, new_copy
 from orch_manager.store.tables import State

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.relay.log_merge import WINDOW_S, LineMerger
+from orch_manager.logs.merge import WINDOW_S, LineMerger
 from orch_proto.node_pb2 import LogLine
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import place
 from orch_manager.stacks.changes import field_changes
 from orch_manager.state.queries import redacted
 from orch_manager.state.volumes.options import restore_passwords

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from orch_manager.api.log_targets import LogTargets
+from orch_manager.logs.targets import LogTargets
 from orch_manager.state.queries import name_of
 from orch_model.log_losses import asks_for_history
 from orch_proto import defaults

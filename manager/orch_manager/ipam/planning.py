@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import cache, cached_property
 from typing import Final
 
-from orch_manager.control_loops.allocator.addresses import (
+from orch_manager.ipam.addresses import (
     Address,
     AllocationError,
     check_subnet,

@@ -10,11 +10,10 @@ from orch_manager.admission.autoscale import check_count
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, normalized_to_stored
-from orch_manager.api.object_checks import check_spec, check_version
-from orch_manager.api.references import check_not_removed
 from orch_manager.authorization.lookup import resolve
-from orch_manager.control_loops.data_safety.writes import data_warnings
 from orch_manager.control_loops.orchestrator import job_schedules, jobs
+from orch_manager.objects.checks import check_spec, check_version
+from orch_manager.objects.references import check_not_removed
 from orch_manager.releases.changes import with_new_run, with_new_spec, with_replicas
 from orch_manager.releases.completed_work import NOT_RUN, runs_once, skip_run
 from orch_manager.releases.dependencies import keep_stalled_wait
@@ -23,6 +22,7 @@ from orch_manager.releases.migrations import running_migrations, wait_for_migrat
 from orch_manager.releases.pod_revisions import Member, number_pods, rollbacks_of_mates
 from orch_manager.releases.pods import added_sidecars, as_given_up, is_given_up
 from orch_manager.releases.rollback import note_requested_rollback, rollback_spec
+from orch_manager.scheduling.data_safety.writes import data_warnings
 from orch_manager.stacks.membership import StackMembership
 from orch_manager.state.containers import update_tasks
 from orch_manager.state.objects import copy_spec, missing_references

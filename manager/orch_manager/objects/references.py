@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager.api.nodes import removal_problem
 from orch_manager.authorization.ownership import HIDDEN_SERVICE, is_name_visible
+from orch_manager.objects.nodes import removal_problem
 from orch_manager.stacks import pruning
 from orch_manager.state import task_states
 from orch_manager.state.objects import kept_secret_ids, missing_references, used_ids

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache, partial
 
-from orch_manager.control_loops.scheduler.placement import Placement
-from orch_manager.control_loops.scheduler.volumes import VolumeIndex
+from orch_manager.scheduling.placement import Placement
+from orch_manager.scheduling.volumes import VolumeIndex
 from orch_manager.state import task_states
 from orch_manager.state.owners import all_teams
 from orch_manager.state.quotas import Usage, charged_memory_bytes, exceeded_reason, lacks_memory_limit

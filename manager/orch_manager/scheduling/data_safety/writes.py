@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from orch_manager.control_loops.data_safety.survey import (
+from orch_manager.scheduling.data_safety.survey import (
     Replica,
     Survey,
     may_run,

@@ -18,15 +18,15 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Final
 
-from orch_manager.control_loops.scheduler.filters import (
+from orch_manager.scheduling.filters import (
     FILTERS,
     Requirements,
     first_rejection,
     may_fit_after_stops,
     refusal,
 )
-from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.volumes import MountingService, Site
+from orch_manager.scheduling.nodes import NodeInfo, NodeSet
+from orch_manager.scheduling.volumes import MountingService, Site
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import (
     CURRENT,

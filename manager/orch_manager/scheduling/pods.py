@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import Placement, place
-from orch_manager.control_loops.scheduler.volume_affinity import Affinities
 from orch_manager.releases.pods import revision_beside
+from orch_manager.scheduling.filters import FILTERS, Requirements
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import Placement, place
+from orch_manager.scheduling.volume_affinity import Affinities
 from orch_manager.state import task_states
 from orch_manager.state.pods import is_open, main_task_of, pod_tasks, running_members
 from orch_manager.state.reconcile_errors import attempt

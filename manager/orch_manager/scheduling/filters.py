@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
+from orch_manager.scheduling.nodes import NodeInfo, host_ports
 from orch_manager.state import task_states
 from orch_manager.state.image_platforms import Platforms, platforms_of
 from orch_model.access import privileges

@@ -6,7 +6,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable
 from operator import attrgetter
 
-from orch_manager.control_loops.scheduler.volumes import VolumeIndex
+from orch_manager.scheduling.volumes import VolumeIndex
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import is_replica, local_volumes
 from orch_model import devices, generic_resources

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from orch_manager.control_loops.scheduler.filters import (
+from orch_manager.scheduling.filters import (
     ACCEPTED,
     Requirements,
     explain,
@@ -24,8 +24,8 @@ from orch_manager.control_loops.scheduler.filters import (
     refusal,
     rejection_after_placement,
 )
-from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.volume_affinity import Affinities, Affinity
+from orch_manager.scheduling.nodes import NodeInfo, NodeSet
+from orch_manager.scheduling.volume_affinity import Affinities, Affinity
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import attempt
 from orch_manager.state.volumes.copies import local_volumes, volume_sources

@@ -19,15 +19,15 @@ from orch_manager.admission.services import ServiceWrite, admit_services
 from orch_manager.admission.volume_policies import (
     check_policies,
 )
-from orch_manager.api.nodes import NodeRules, check_still_down, keep_for_rejoin
-from orch_manager.api.object_checks import (
-    check_name_is_free,
-)
-from orch_manager.api.references import check_not_removed, dependent_services, removal_obstacle
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock
-from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan
+from orch_manager.ipam.addresses import AllocationError
+from orch_manager.ipam.planning import SubnetPlan
+from orch_manager.objects.checks import (
+    check_name_is_free,
+)
+from orch_manager.objects.nodes import NodeRules, check_still_down, keep_for_rejoin
+from orch_manager.objects.references import check_not_removed, dependent_services, removal_obstacle
 from orch_manager.releases.dependencies import start_waiting
 from orch_manager.releases.pod_revisions import join_pod
 from orch_manager.stacks import pruning

@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager.control_loops.scheduler.filters import Requirements, first_rejection
-from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
-from orch_manager.control_loops.scheduler.pods import as_one_task
+from orch_manager.scheduling.filters import Requirements, first_rejection
+from orch_manager.scheduling.nodes import NodeInfo, NodeSet
+from orch_manager.scheduling.pods import as_one_task
 from orch_model.services.constraints import preference_value
 from orch_proto.objects_pb2 import Task
 

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from orch_manager.api.log_notices import PLAIN_NAME, Summaries, may_have_logs, node_notice
-from orch_manager.api.log_targets import LogTargets
+from orch_manager.logs.merge import WINDOW_S, LineMerger
+from orch_manager.logs.notices import PLAIN_NAME, Summaries, may_have_logs, node_notice
+from orch_manager.logs.targets import LogTargets
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.log_merge import WINDOW_S, LineMerger
 from orch_manager.store.store import Store
 from orch_model.access.paths import is_task_id
 from orch_model.log_cursor import LogCursor

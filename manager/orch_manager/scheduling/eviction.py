@@ -2,7 +2,7 @@
 
 A node is drained of its tasks when its availability is ``drain``, and when it shuts down or leaves the cluster. Tasks
 also leave a node that was removed, no longer meets their constraints, or stays down beyond their grace period.
-`slots` and `jobs` stop these tasks and create their replacements. `graceful_replacement` may defer the stop.
+The orchestrator stops these tasks and creates their replacements.
 
 A standalone container cannot move, so it stays on a node that is drained or down.
 """
@@ -11,18 +11,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from orch_manager.control_loops.orchestrator.decisions import ServiceContext
 from orch_manager.state import task_states
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import replacement_reason
 from orch_model.services.vacancies import given_up_at_ms
-from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Task
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
 
 class Eviction(NamedTuple):
-    """The result of `eviction_of`: whether a task must leave its node now, after a grace period, or not at all."""
+    """The result of `eviction_from`: whether a task must leave its node now, after a grace period, or not at all."""
 
     #: Why the task must leave its node now, or "" if it need not.
     reason: str = ""
@@ -30,17 +29,16 @@ class Eviction(NamedTuple):
     grace_end_ms: int = 0
 
 
-def eviction_of(task: Task, context: ServiceContext) -> Eviction:
-    """Returns whether a task must leave its node, now or after a grace period."""
+def eviction_from(node: Node | None, task: Task, service: Service, now_ms: int) -> Eviction:
+    """Returns whether a task must leave its node, now or after a grace period. `node` is None if there is none."""
     if task.replaced_for:
         return Eviction(replacement_reason(task))
-    node = context.nodes.get(task.node_id)
     if node is None:
         return Eviction("its node was removed" if task.node_id else "")
-    return _eviction_from(node, task, context)
+    return _eviction_by_node(node, task, service, now_ms)
 
 
-def _eviction_from(node: Node, task: Task, context: ServiceContext) -> Eviction:
+def _eviction_by_node(node: Node, task: Task, service: Service, now_ms: int) -> Eviction:
     name = node.description.hostname or node.id
     if node.spec.availability == NODE_AVAILABILITY_DRAIN and not is_standalone(task):
         return Eviction(f"node {name} is drained")
@@ -53,9 +51,9 @@ def _eviction_from(node: Node, task: Task, context: ServiceContext) -> Eviction:
         return Eviction(f"node {name} no longer meets {broken}")
     if node.status.state == NODE_STATE_DOWN and not is_standalone(task):
         # Read the grace period from the service, because users may change it while a node is down.
-        end_ms = given_up_at_ms(node, context.service.spec.task)
+        end_ms = given_up_at_ms(node, service.spec.task)
         if task.is_provisional and task.slot:
             # The job's task was never allowed to start, so it cannot be running, and another node can take it at once.
             end_ms = 0
-        return Eviction(f"node {name} is down") if context.now_ms >= end_ms else Eviction(grace_end_ms=end_ms)
+        return Eviction(f"node {name} is down") if now_ms >= end_ms else Eviction(grace_end_ms=end_ms)
     return Eviction()

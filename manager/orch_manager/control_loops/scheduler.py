@@ -8,11 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import islice
 
-from orch_manager.control_loops.scheduler.filters import depends_only_on_nodes
-from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import Placement, PlacementResult, place
-from orch_manager.control_loops.scheduler.pods import place_pods, split_pods
-from orch_manager.control_loops.scheduler.quotas import QuotaLedger
+from orch_manager.scheduling.filters import depends_only_on_nodes
+from orch_manager.scheduling.nodes import NodeSet
+from orch_manager.scheduling.placement import Placement, PlacementResult, place
+from orch_manager.scheduling.pods import place_pods, split_pods
+from orch_manager.scheduling.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
 from orch_manager.state.reconcile_errors import attempt, replay

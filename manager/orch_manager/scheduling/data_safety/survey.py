@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import islice
 
-from orch_manager.control_loops.scheduler.filters import Requirements
-from orch_manager.control_loops.scheduler.nodes import NodeSet, host_ports
-from orch_manager.control_loops.scheduler.volume_affinity import Affinities, Affinity, broken_rule
+from orch_manager.scheduling.filters import Requirements
+from orch_manager.scheduling.nodes import NodeSet, host_ports
+from orch_manager.scheduling.volume_affinity import Affinities, Affinity, broken_rule
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volumes.copies import (

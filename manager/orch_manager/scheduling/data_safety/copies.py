@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from orch_manager.control_loops.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions
+from orch_manager.scheduling.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions
 from orch_manager.state import queries, task_states
 from orch_manager.state.volumes.copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
 from orch_manager.state.volumes.protection import is_volume_protected

@@ -10,24 +10,23 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from orch_manager.admission.ports import check_host_ports, ports_to_try
-from orch_manager.admission.route_nodes import check_proxy_ports
 from orch_manager.admission.routes import RequestContext
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, normalized_to_stored
 from orch_manager.admission.standalone import model_of
 from orch_manager.admission.volume_policies import (
     drop_policy_labels,
 )
-from orch_manager.api.object_checks import (
-    check_name_is_free,
-)
 from orch_manager.authorization.image_scope import drop_chosen_pins
 from orch_manager.authorization.lookup import resolve
 from orch_manager.clock import Clock
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.objects.checks import (
+    check_name_is_free,
+)
 from orch_manager.stacks.image_volumes import read_image_volumes
 from orch_manager.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.stacks.platform_lookup import PlatformLookup
+from orch_manager.stacks.port_probes import check_host_ports, check_proxy_ports, ports_to_try
 from orch_manager.stacks.route_ports import read_exposed_ports, set_route_ports
 from orch_manager.stacks.update_defaults import review_inferred_settings
 from orch_manager.state.image_platforms import set_platforms

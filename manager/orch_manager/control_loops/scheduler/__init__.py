@@ -1,1 +1,0 @@
-"""Assigns tasks to nodes: filters out unsuitable nodes, then spreads the tasks over the rest."""
