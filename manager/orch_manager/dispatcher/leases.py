@@ -99,6 +99,10 @@ class Leases:
         """Records that this manager is no longer the leader, so that it renews no more leases."""
         self._term, self._elected_s = None, math.inf
 
+    def restart_waits(self) -> None:
+        """Gives every node a whole lease from now to ask for a renewal, as after an election."""
+        self._elected_s = max(self._elected_s, self._clock.monotonic_s())
+
     def _still_leads(self, term: int | None) -> bool:
         status = self._store.datastore.status()
         return status.role is Role.LEADER and status.term == term == self._term

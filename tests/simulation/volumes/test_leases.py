@@ -103,6 +103,17 @@ async def test_a_node_whose_pool_has_failed_is_replaced_within_30_s(harness: Lea
 
 
 @simulated
+async def test_a_leader_that_was_suspended_lets_the_node_renew_first(harness: LeaseHarness) -> None:
+    """Its virtual machine stood still and nobody replaced it, so the lease has expired through no fault of the node."""
+    harness.cut()
+    asyncio.get_running_loop()._jumping.now_s += 2 * LEASE_S  # type: ignore[attr-defined]
+    await asyncio.sleep(LEASE_S / 2)
+    harness.connect()
+    await asyncio.sleep(LEASE_S)
+    assert (harness.failover_started_s, harness.answers()) == (None, True)
+
+
+@simulated
 async def test_a_pool_that_recovers_in_time_keeps_its_lease(harness: LeaseHarness) -> None:
     """One failed write does not silence the tasks."""
     harness.pool_works = False

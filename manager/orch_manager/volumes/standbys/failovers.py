@@ -107,6 +107,7 @@ class AutomaticFailovers:
         #: What would prevent each volume's failover if its node died now, and when to work that out again.
         self._predicted: dict[str, str] = {}
         self._prediction_due_s = 0.0
+        self._step_due_s = math.inf
 
     async def run(self) -> None:
         """Checks the leases periodically until it is cancelled. It sleeps while no volume has `failover`."""
@@ -120,12 +121,20 @@ class AutomaticFailovers:
             self._failures.clear()
             self._unleased_since_s.clear()
             self._predicted, self._prediction_due_s = {}, 0.0
+            self._step_due_s = math.inf
 
     async def _step(self, tasks: TaskGroup) -> float | None:
+        late_s = self._clock.monotonic_s() - self._step_due_s
+        self._step_due_s = math.inf
+        if late_s > configured_lease_ms(self._store) / 1000 / 2:
+            self._leases.restart_waits()  # This process was suspended, so the nodes could not renew their leases.
         on_btrfs = self._store.find(Volume, btrfs=True)  # `failover` requires `standby`
         records = [each for each in on_btrfs if each.spec.HasField("failover")]
         await self._examine(records, tasks)
-        return _CHECK_S if records else None
+        if not records:
+            return None
+        self._step_due_s = self._clock.monotonic_s() + _CHECK_S
+        return _CHECK_S
 
     def _copies(self, records: Sequence[Volume]) -> list[VolumeCopy]:
         volumes = volumes_of_records(self._store, *records)
