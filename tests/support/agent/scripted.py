@@ -29,6 +29,9 @@ from orch_support.clock import now_unix_ms
 
 REQUEST = ContainerRequest({}, OverlayRootfs(("/l",), "/u", "/w"), None, None, None, init=False)
 
+#: The PID of scripted containers. It is above the kernel's limit, so the agent never reads a real process's sockets.
+UNUSED_PID = 2**22 + 1
+
 
 @dataclass
 class ScriptedRuntime:
@@ -48,7 +51,7 @@ class ScriptedRuntime:
         if self.refuses:
             raise LinkRefused("start_failed", self.refuses)
         self.runs += 1
-        return ContainerView(container_id, 4711, now_unix_ms(), None, warnings=self.warnings)
+        return ContainerView(container_id, UNUSED_PID, now_unix_ms(), None, warnings=self.warnings)
 
     async def kill(self, _container_id: str, number: int) -> None:
         """Exits the container if the script lists the signal."""

@@ -23,7 +23,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
-from support.agent.scripted import ScriptedPreparer
+from support.agent.scripted import UNUSED_PID, ScriptedPreparer
 
 
 @dataclass
@@ -48,7 +48,7 @@ class ScriptedNode:
     async def run(self, container_id: str, _request: ContainerRequest) -> ContainerView:
         """Starts a container, or waits for one that already exists."""
         self.requested.append(container_id)
-        self.there[container_id] = ContainerView(container_id, 4711, now_unix_ms(), None)
+        self.there[container_id] = ContainerView(container_id, UNUSED_PID, now_unix_ms(), None)
         return self.there[container_id]
 
     async def delete(self, container_id: str) -> None:

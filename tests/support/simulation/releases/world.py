@@ -8,10 +8,14 @@ from unittest.mock import patch
 
 from orch_cli.output.releases import history_rows
 from orch_manager.relay.transfer_streams import TransferStreams
+from orch_manager.state.task_states import should_run
+from orch_model.services.readiness import awaits_ports
 from orch_model.status.problem import ClusterProblem
+from orch_proto import defaults
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.dispatcher_pb2 import TrafficReport
 from orch_proto.node_pb2 import TransferredVolume
+from orch_proto.objects_pb2 import Task
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import LOCAL
 from support.simulation.client_harness import client
@@ -117,6 +121,11 @@ class World(Cluster):
         """Waits until no program that works has started or stopped for a while. Crash loops never end."""
         if not all(node.connected for node in self.nodes):
             await asyncio.sleep(self._leader_since_s + _FIRST_HEARTBEAT_S - asyncio.get_running_loop().time())
+        is_waiting = any(should_run(task) and awaits_ports(task) for task in self.store.all(Task))
+        if is_waiting and not self.shape.route and not self.shape.port:
+            # A service that declares no port waits for those of its stable revision until the timeout, even if the new
+            # revision has moved to another port. Its tasks have not settled before that.
+            await asyncio.sleep(defaults.LISTEN_TIMEOUT_MS / 1000)
         last, calm_s = None, 0
         for _ in range(100):
             now = {key for key, each in self.processes.items() if each.role == "site" and "crashes" not in each.program}

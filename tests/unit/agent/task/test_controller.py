@@ -19,7 +19,7 @@ from orch_agent.task.record import TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support.clock import now_unix_ms
-from support.agent.scripted import ScriptedPreparer, ScriptedRuntime, make_harness, play
+from support.agent.scripted import UNUSED_PID, ScriptedPreparer, ScriptedRuntime, make_harness, play
 
 
 def test_successful_exit_completes_the_task(tmp_path: Path) -> None:
@@ -217,7 +217,7 @@ def test_running_container_is_adopted(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
-        existing = ContainerView("t1", 4711, now_unix_ms(), None)
+        existing = ContainerView("t1", UNUSED_PID, now_unix_ms(), None)
         harness = make_harness(tmp_path, recorded=recorded, existing=existing)
         running_task = asyncio.create_task(harness.controller.run())
         for _ in range(50):
@@ -238,7 +238,7 @@ def test_exit_code_survives_agent_downtime(tmp_path: Path) -> None:
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
         existing = ContainerView(
-            "t1", 4711, now_unix_ms(), ContainerExit(9, oom_killed=False, finished_at_unix_ms=now_unix_ms())
+            "t1", UNUSED_PID, now_unix_ms(), ContainerExit(9, oom_killed=False, finished_at_unix_ms=now_unix_ms())
         )
         harness = make_harness(tmp_path, recorded=recorded, existing=existing)
         await harness.controller.run()
@@ -343,7 +343,9 @@ def test_requested_stop_during_agent_downtime_is_not_a_failure(tmp_path: Path) -
         await asyncio.wait({running_task})
         end = ContainerExit(143, oom_killed=False, finished_at_unix_ms=now_unix_ms())
         restarted = make_harness(
-            tmp_path, record=TaskRecords(tmp_path).load()[0], existing=ContainerView("t1", 4711, now_unix_ms(), end)
+            tmp_path,
+            record=TaskRecords(tmp_path).load()[0],
+            existing=ContainerView("t1", UNUSED_PID, now_unix_ms(), end),
         )
         await restarted.controller.run()
         assert restarted.states == ["SHUTDOWN"]

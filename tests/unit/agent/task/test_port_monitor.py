@@ -17,7 +17,7 @@ from orch_agent.task.sockets import listening_ports
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_support.clock import now_unix_ms
-from support.agent.scripted import ScriptedPreparer, ScriptedRuntime, TaskHarness, make_harness, play
+from support.agent.scripted import UNUSED_PID, ScriptedPreparer, ScriptedRuntime, TaskHarness, make_harness, play
 
 
 @pytest.fixture(autouse=True)
@@ -90,7 +90,7 @@ def test_the_ports_of_an_adopted_task_are_reported_at_once(tmp_path: Path) -> No
             tmp_path,
             preparer=ScriptedPreparer(ports={80}),
             recorded=types.TaskStatus(state=types.TASK_STATE_RUNNING),
-            existing=ContainerView("t1", 4711, now_unix_ms() - 86_400_000, None),
+            existing=ContainerView("t1", UNUSED_PID, now_unix_ms() - 86_400_000, None),
         )
         running = asyncio.create_task(harness.controller.run())
         await until(lambda: harness.reported and harness.reported[-1].listening_ports == [80])
@@ -126,7 +126,7 @@ def test_a_task_starts_until_it_listens(tmp_path: Path, *, is_adopted: bool) -> 
             tmp_path,
             preparer=ScriptedPreparer(ports={80}),
             recorded=types.TaskStatus(state=types.TASK_STATE_STARTING) if is_adopted else None,
-            existing=ContainerView("t1", 4711, now_unix_ms(), None) if is_adopted else None,
+            existing=ContainerView("t1", UNUSED_PID, now_unix_ms(), None) if is_adopted else None,
         )
         text_format.Merge("port_wait {ports: [80, 50051] timeout_ms: 3600000}", harness.controller.task)
         running = asyncio.create_task(harness.controller.run())

@@ -15,7 +15,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support.cancellation import TaskGroup
 from orch_support.clock import now_unix_ms
-from support.agent.scripted import play
+from support.agent.scripted import UNUSED_PID, play
 from support.agent.worker_harness import (
     ScriptedNode,
     assigned,
@@ -37,7 +37,7 @@ def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
-        runtime = ScriptedNode(there={"t1": ContainerView("t1", 4711, now_unix_ms(), None)})
+        runtime = ScriptedNode(there={"t1": ContainerView("t1", UNUSED_PID, now_unix_ms(), None)})
         async with TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             node.worker.apply_assignments(assigned(make_task(state=types.TASK_STATE_RUNNING), make_task("t2", slot=2)))
@@ -72,7 +72,7 @@ def test_adoption_is_retried_after_a_runtime_crash(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
-        there = {name: ContainerView(name, 4711, now_unix_ms(), None) for name in ("t1", "build-1")}
+        there = {name: ContainerView(name, UNUSED_PID, now_unix_ms(), None) for name in ("t1", "build-1")}
         runtime = ScriptedNode(there=there, link_failures=1)
         async with TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
@@ -210,7 +210,7 @@ def test_a_restarted_agent_says_what_it_runs_and_knows(tmp_path: Path) -> None:
         for desired in (types.TASK_STATE_READY, types.TASK_STATE_RUNNING, types.TASK_STATE_SHUTDOWN):
             task = objects.Task(id=types.TaskState.Name(desired), desired_state=desired)
             write_record(tmp_path, task, types.TASK_STATE_RUNNING)
-            runtime.there[task.id] = ContainerView(task.id, 4711, now_unix_ms(), None)
+            runtime.there[task.id] = ContainerView(task.id, UNUSED_PID, now_unix_ms(), None)
         async with TaskGroup() as group:
             worker = make_node(tmp_path, group, runtime).worker
             # A task is recorded before it starts, so its desired state may still be READY.
