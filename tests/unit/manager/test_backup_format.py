@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from orch_consensus.datastore import Member, Observer
 from orch_consensus.errors import AlreadyInitialised
 from orch_manager.restore import Survivor, restore, write
-from orch_manager.state.volumes.copies import CURRENT, DIVERGED, LOST, STALE
+from orch_manager.state.volumes.copies import CURRENT, DIVERGED, LOST, ORPHANED, STALE
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
@@ -180,6 +180,17 @@ def test_a_surviving_worker_keeps_its_data_and_the_other_workers() -> None:
     }
     roles = {item.id: item.role for item in restored.objects if isinstance(item, Node)}
     assert roles == {"survivor": NodeRole.NODE_ROLE_MANAGER, "other": NodeRole.NODE_ROLE_WORKER}
+
+
+def test_a_surviving_workers_orphaned_copy_does_not_replace_the_lost_data() -> None:
+    """The tasks have gone on without that copy since a forced drain, so the volume's backup is newer."""
+    state = sample_state()
+    state.put(Node(id="survivor", role=NodeRole.NODE_ROLE_WORKER))
+    state.put(VolumeCopy(id="two/data", volume="data", node_id="two", state=CURRENT))
+    state.put(VolumeCopy(id="survivor/data", volume="data", node_id="survivor", state=ORPHANED))
+    restored = restore(sample_backup(state), NOW_MS, survivor=Survivor("cluster1", "survivor", "name", ["data"]))
+    states = {item.id: item.state for item in restored.objects if isinstance(item, VolumeCopy)}
+    assert states == {"two/data": LOST, "survivor/data": ORPHANED}
 
 
 def test_a_worker_restores_only_a_cluster_that_has_not_removed_it() -> None:

@@ -15,6 +15,7 @@ from orch_manager.state.volumes.copies import (
     CURRENT,
     DIVERGED,
     LOST,
+    ORPHANED,
     as_lost,
     copies_of,
     copy_on,
@@ -74,8 +75,8 @@ def keep_surviving_volumes(state: State, node_id: str, volumes: Iterable[str]) -
     for volume in volumes:
         lost = lost_copies(state, volume)
         recorded = copy_on(state, volume, node_id) or VolumeCopy()
-        # A node that was cut off during a failover does not know that its copy has been replaced.
-        if len(lost) != 1 or recorded.state in (CURRENT, DIVERGED):
+        # A node does not know that its copy is out of use after a forced drain, or if it was cut off during a failover.
+        if len(lost) != 1 or recorded.state in (CURRENT, DIVERGED, ORPHANED):
             continue
         copy = new_copy(volume, node_id)
         copy.meta.CopyFrom(lost[0].meta)
