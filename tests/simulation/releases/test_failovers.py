@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -429,6 +429,40 @@ def test_a_failover_restarts_the_stable_task_with_its_own_port() -> None:
     play(
         shape, ops.Deploy(), ops.RemoveNode(node=2), ops.Deploy(), ops.Deploy(hurry=True, new_port=True), ops.FailOver()
     )
+
+
+@pytest.mark.parametrize("phase", ["the tasks run", "the tasks have stopped"])
+def test_a_move_that_hangs_on_a_failed_disk_gives_way_to_the_failover(phase: str) -> None:
+    """Moving the volume away is the natural reaction to a disk that has begun to hang."""
+
+    async def scenario() -> None:
+        world = World(replace(POD, failover=True))
+        await world.start()
+        try:
+            await ops.Deploy().run(world)
+            await asyncio.sleep(90)
+            old, new = nodes(world)
+
+            def open_end(streams: TransferStreams, what: str, node_id: str, call: Any) -> Any:
+                if node_id == old.node_id and (phase == "the tasks run" or locked_copies(world.store)):
+                    return AsyncMock(__aenter__=lambda _: asyncio.Future())
+                return world.relays.open(what, node_id, call)
+
+            with patch.object(TransferStreams, "open", open_end):
+                moving = asyncio.create_task(world.move_volume(DATA, new.node_id))
+                await asyncio.sleep(60)
+                old.description.pool_failure = "the btrfs pool /pool hangs"
+                registry = world.manager.registry
+                await registry.describe(registry.sessions[old.node_id], old.description)
+                await asyncio.sleep(35)
+                assert states(world) == {old.node_id: DIVERGED, new.node_id: CURRENT}
+                assert serves(new)
+                with pytest.raises(SourceUnreadable, match="/pool hangs"):
+                    await moving
+        finally:
+            await world.finish()
+
+    run(scenario())
 
 
 @pytest.mark.parametrize("effect", ["the tasks crash", "the tasks cannot stop"])

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -39,6 +40,7 @@ from orch_support.cancellation import first_error_group
 _ROUNDS: Final = 4
 #: After a round this short, too little has been written to be worth another round.
 _SHORT_ROUND_S: Final = 2.0
+_POOL_CHECK_S: Final = 0.5
 
 
 # ---- the plan ----------------------------------------------------------------------------------------
@@ -150,18 +152,39 @@ class PreparedMove:
 async def execute_move(execution: Execution, plan: Plan) -> None:
     """Sends what it can while the tasks run, then stops them, sends the rest and switches to the target."""
     async with execution.planner.leader.snapshot_locks.take_over(plan.subvolumes), AsyncExitStack() as stack:
-        plan, prepared = await prepare_move(execution, stack, plan)
-        if others := ", ".join(plan.volumes[1:]):
-            execution.streams.say(f"Moving {others} too, because the same tasks need it.")
-        await execution.stop_mounting_tasks(plan)
-        sizes = {**prepared.sizes, **await copy_archives(execution, plan, prepared)}
+        async with _watching_pool(execution, plan):
+            plan, prepared = await prepare_move(execution, stack, plan)
+            if others := ", ".join(plan.volumes[1:]):
+                execution.streams.say(f"Moving {others} too, because the same tasks need it.")
+            await execution.stop_mounting_tasks(plan)
+            sizes = {**prepared.sizes, **await copy_archives(execution, plan, prepared)}
+            if plan.subvolumes:
+                plan = replace(plan, last_snapshot=await _send_last_snapshot(execution, plan))
         writers = list(prepared.writers.values())
-        if plan.subvolumes:
-            last = await _send_last_snapshot(execution, plan)
+        if last := plan.last_snapshot:
             writers += await execution.stage_snapshot(stack, plan, prepared.snapshot_writes, last.snapshot_id)
-            plan = replace(plan, last_snapshot=last)
         await execution.switch(plan, writers)
     await execution.finish(plan, sizes)
+
+
+@asynccontextmanager
+async def _watching_pool(execution: Execution, plan: Plan) -> AsyncIterator[None]:
+    """Ends the `with` block with an error if the move reads from the source's btrfs pool, and that pool has failed.
+
+    A hanging disk reports no error, so the move would otherwise hold up the volumes' failover until its idle timeout.
+    """
+
+    async def watch() -> None:
+        while plan.subvolumes:
+            if failure := (execution.store.get(Node, plan.source) or Node()).description.pool_failure:
+                execution.streams.failed_node = node = execution.planner.node_name(plan.source)
+                raise FailedPrecondition(plan.what, f"on {node}: {failure}", "check its disk")
+            await asyncio.sleep(_POOL_CHECK_S)
+
+    async with first_error_group() as group:
+        watching = group.create_task(watch(), name="move-pool")
+        yield
+        watching.cancel()
 
 
 async def prepare_move(execution: Execution, stack: AsyncExitStack, plan: Plan) -> tuple[Plan, PreparedMove]:
