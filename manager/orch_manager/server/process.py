@@ -76,7 +76,6 @@ from orch_manager.volumes.backups.runner import BackupRunner
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.calls import VolumeCalls
 from orch_manager.volumes.inventory import VolumeInventory
-from orch_manager.volumes.operations.planning import failover_obstacle, suitable_targets
 from orch_manager.volumes.operations.service import VolumeTransferApi
 from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
 from orch_manager.volumes.standbys.failovers import AutomaticFailovers
@@ -222,13 +221,8 @@ class Manager:
             self.store, backup_steps, calls, image_copies, cluster.backup, clock=self._clock
         )
         backup_runner = BackupRunner(self.store, backup_operations, self._clock)
-        standby_nodes = partial(suitable_targets, for_standby=True)
-        standbys = StandbyParts(
-            self.registry, broker, calls, transfers.snapshot_locks, snapshots, image_copies, standby_nodes
-        )
-        failovers = AutomaticFailovers(
-            self.store, self.registry.leases, transfers.fail_over, failover_obstacle, self._clock
-        )
+        standbys = StandbyParts(self.registry, broker, calls, transfers.snapshot_locks, snapshots, image_copies)
+        failovers = AutomaticFailovers(self.store, self.registry.leases, transfers.fail_over, self._clock)
         cluster.failover_troubles = lambda: failovers.troubles
         self.leader_services = LeaderServices(
             self.store,

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from orch_manager.volumes.operations.planning import Plan, check_target, suitable_targets
+from orch_manager.volumes.operations.planning import Plan, check_target
+from orch_manager.volumes.placement import suitable_targets
 from orch_model.access.image_scope import ImageScope
 from orch_model.access.risks import is_safe_for_team
 from orch_proto.objects_pb2 import Operation

@@ -274,7 +274,7 @@ async def test_a_check_that_waits_for_a_backup_holds_up_no_other(harness: Harnes
     """A team or a node can make its backup last for hours."""
     await harness.protect()
     work = harness.control.backups.operations
-    async with work._locked(DATA), asyncio.timeout(60):
+    async with work._lock_repositories(lambda _: None, DATA), asyncio.timeout(60):
         waiting = asyncio.create_task(work.check(DATA, lambda _: None))
         await asyncio.sleep(1)
         await work.check("state", lambda _: None)

@@ -13,7 +13,7 @@ from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups.records import record_removal
 from orch_manager.volumes.operations import restores
 from orch_manager.volumes.operations.planner import Planner
-from orch_manager.volumes.operations.planning import suitable_targets
+from orch_manager.volumes.placement import suitable_targets
 from orch_manager.volumes.standbys.snapshots import Origin, new_snapshot_id, unneeded
 from orch_proto.backups_pb2 import SavedBackup
 from orch_proto.control_pb2 import VolumeTransfer

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED, ORPHANED, STALE, forget
-from orch_manager.volumes.operations import planning
+from orch_manager.volumes import placement
 from orch_model.events import describe_event
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import VolumeTransfer
@@ -90,7 +90,7 @@ async def test_the_copy_of_a_returned_node_is_kept_and_reported(cluster: Simulat
     await assert_kept(cluster)
     info = await cluster.manager.control.cluster.leader_view()
     assert [(copy.id, copy.state) for copy in info.unusable_copies] == [("node2/data", DIVERGED)]
-    assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node1") == ["node0"]
+    assert placement.suitable_targets(cluster.store, "cannot move", ["data"], "node1") == ["node0"]
     await assert_removable(cluster)
 
 

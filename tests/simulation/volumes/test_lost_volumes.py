@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from orch_manager.state.volumes.copies import CURRENT, LOST, ORPHANED, record_created, record_found, record_restored
-from orch_manager.volumes.operations.planning import suitable_targets
+from orch_manager.volumes.placement import suitable_targets
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import Volume

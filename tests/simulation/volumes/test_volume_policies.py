@@ -22,7 +22,7 @@ from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.listing import describe
 from orch_manager.volumes.node_data import check_node_removal
-from orch_manager.volumes.operations.planning import suitable_targets
+from orch_manager.volumes.placement import suitable_targets
 from orch_model.status.problems import ClusterProblem, find_problems
 from orch_proto.control_pb2 import ApplyStackRequest, ClusterInfoRequest, TransferVolumeRequest, VolumeTransfer
 from orch_proto.node_pb2 import LocalVolume, RelayCall, VolumeReport

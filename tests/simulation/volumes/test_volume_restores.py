@@ -62,7 +62,7 @@ async def restore(
     listing = AsyncMock(side_effect=lambda *call: [each for each in backups if each.repository == call[2]])
     with (
         patch.object(BackupSteps, "list_backups", listing),
-        patch.object(restores, "settings_of", return_value=BackupSettings()),
+        patch.object(restores, "require_settings", return_value=BackupSettings()),
     ):
         return await transfer(cluster, VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name=name, **options))
 
@@ -107,7 +107,7 @@ async def test_a_backup_of_a_removed_volume_replaces_a_new_one_only_on_request(c
     request = VolumeTransfer(kind=VolumeTransfer.KIND_RESTORE, name="data", at_unix_ms=1000)
     with (
         patch.object(BackupSteps, "list_backups", AsyncMock(return_value=[saved()])),
-        patch.object(restores, "settings_of", return_value=BackupSettings()),
+        patch.object(restores, "require_settings", return_value=BackupSettings()),
     ):
         assert any("before that volume was removed" in each.warning for each in await outputs_of(cluster, request))
 

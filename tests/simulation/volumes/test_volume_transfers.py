@@ -8,6 +8,7 @@ import pytest
 
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import CURRENT, STALE, copies_of, forget, record_created, record_found
+from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.operations import locks, planning
 from orch_manager.volumes.operations.planning import Plan
 from orch_proto.control_pb2 import CreateRequest, Spec, VolumeTransfer
@@ -162,7 +163,7 @@ async def test_the_tasks_must_fit_on_the_target(cluster: SimulatedCluster) -> No
     await deploy(cluster, large, other)
     with pytest.raises(FailedPrecondition, match="insufficient memory"):
         planning.check_target(cluster.store, MOVE)
-    assert planning.suitable_targets(cluster.store, "cannot move", ["data"], "node2") == ["node0"]
+    assert placement.suitable_targets(cluster.store, "cannot move", ["data"], "node2") == ["node0"]
 
 
 @simulated
@@ -185,8 +186,8 @@ async def test_the_volumes_of_one_task_move_together(cluster: SimulatedCluster) 
     getattr(agent.mode, "global").SetInParent()
     await deploy(cluster, both)
     await deploy(cluster, both, archiver, agent)
-    assert planning.volumes_to_move(cluster.store, "data", "node2") == ("data", "old", "wal")
-    assert planning.movable_volumes(cluster.store, "node2") == ["data", "old", "wal"]
+    assert mounts.volumes_to_move(cluster.store, "data", "node2") == ("data", "old", "wal")
+    assert mounts.movable_volumes(cluster.store, "node2") == ["data", "old", "wal"]
 
 
 @simulated
@@ -222,4 +223,4 @@ async def test_the_search_for_companions_ends_at_what_a_node_can_move(cluster: S
         many.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=f"part{number}", target=f"/part{number}")
     await deploy(cluster, many)
     with pytest.raises(FailedPrecondition, match="more than 16 volumes"):
-        planning.volumes_to_move(cluster.store, "data", "node2")
+        mounts.volumes_to_move(cluster.store, "data", "node2")

@@ -25,7 +25,6 @@ from orch_manager.state.volumes import copies as volume_copies
 from orch_manager.state.volumes.copies import CURRENT, copy_on, new_copy
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.operations.planning import failover_obstacle
 from orch_manager.volumes.standbys.failovers import AutomaticFailovers
 from orch_proto import objects_pb2 as objects
 from orch_proto.dispatcher_pb2 import LeaseAnswer, LeaseRequest
@@ -144,7 +143,7 @@ class LeaseHarness:
         self.log.term += 1
         self.leases = Leases(self.store, self.clock, self._sessions)
         self.leases.start_term()
-        self.failovers = AutomaticFailovers(self.store, self.leases, self._fail_over, failover_obstacle, self.clock)
+        self.failovers = AutomaticFailovers(self.store, self.leases, self._fail_over, self.clock)
         self._tasks["leader"] = asyncio.create_task(self.failovers.run())
 
     async def _fail_over(self, volume: str, _snapshot_id: str) -> None:

@@ -1,1 +1,1 @@
-"""Decides when to back up what, and keeps the record. Decision 100 describes the model."""
+"""Schedules and runs the backups of volumes, images and the cluster's state. Decision 100 describes the model."""

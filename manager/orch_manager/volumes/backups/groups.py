@@ -25,7 +25,7 @@ def backup_group(reader: StoreReader, what: str, volume: str) -> VolumeGroup:
 
     Raises:
         FailedPrecondition: the volume has no policy or no data.
-        StepFailed: it has several current copies, or only its node's word for one, or the group is too large.
+        StepFailed: the volume has several current copies or an unconfirmed one, or the group is too large.
     """
     policy = policy_of(reader, volume)
     copies = [copy for copy in copies_of(reader, volume) if known_state(copy) == CURRENT]
@@ -48,6 +48,6 @@ def backup_group(reader: StoreReader, what: str, volume: str) -> VolumeGroup:
 
     group = volume_group(reader, copies[0], has_backup)
     if len(group.copies) > defaults.BACKUP_GROUP_VOLUMES:
-        why = f"more than {defaults.BACKUP_GROUP_VOLUMES} volumes with a backup are mounted together"
+        why = f"more than {defaults.BACKUP_GROUP_VOLUMES} volumes with a backup are in one group"
         raise StepFailed(what, why, "keep the data in fewer volumes, and mount their directories with `subpath`")
     return group

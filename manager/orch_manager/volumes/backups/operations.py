@@ -1,6 +1,7 @@
-"""Saves volumes, images and the state, and checks repositories. Each operation records its outcome.
+"""Backs up volumes, images and the cluster's state, checks repositories, and records each outcome in the store.
 
-The order is always the same: save, record, and only then forget. A deposed leader cannot record, so it forgets nothing.
+Old backups are forgotten only after the new one has been recorded. A deposed leader cannot write to the store, so it
+never deletes a backup.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _log = loggers.get("backups")
 
 
 class BackupOperations:
-    """Runs one operation at a time on each repository. They raise `OrchError`.
+    """Runs backups and checks, one at a time for each repository. Its methods raise `OrchError`.
 
     Args:
         store: the cluster state.
@@ -77,7 +78,7 @@ class BackupOperations:
         self._checking = asyncio.Lock()
         #: When the state first changed after its last backup began, or 0.
         self.state_changed_at_ms = 0
-        #: What the target had after the last backup of the state. Empty if that failed, or was another leader's.
+        #: The backups of the state that the target had after this leader's last one. Empty if that backup failed.
         self.known_states: Sequence[SavedBackup] = ()
 
     # ---- volumes -------------------------------------------------------------------------------------
@@ -85,22 +86,22 @@ class BackupOperations:
     async def find_group(self, volume: str) -> VolumeGroup:
         """Returns the volumes that are saved with this one."""
         what = f"cannot back up volume {volume}"
-        async with self._attempt(what, [repository_of(volume)]):
-            # All of a team's volumes can be due at once, so they take turns.
+        async with self._recording_failures(what, [repository_of(volume)]):
+            # All of a team's volumes can be due at once, so their searches run one after another.
             owner = f"backups of {owner_by_name(self._store, Volume, volume)}"
             return await self._store.read_in_thread(owner, partial(backup_group, self._store, what, volume))
 
     async def save_group(self, group: VolumeGroup, report: Reporter, *, only_if_due: bool = False) -> None:
-        """Saves a group. With `only_if_due`, a backup that has ended while this one waited makes it unnecessary."""
+        """Backs up a group. With `only_if_due`, it is skipped if another backup has saved the group meanwhile."""
         what = f"cannot back up volume {', '.join(group.volumes)}"
         names = [repository_of(volume) for volume in group.volumes]
         policies = [each.backup for each in group.policies]
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
         async with (
-            self._locked(report, *names),
+            self._lock_repositories(report, *names),
             self._node_permits.setdefault(group.node_id, asyncio.Semaphore(defaults.BACKUPS_PER_NODE)),
             self._concurrency_limit(),
-            self._attempt(what, names) as settings,
+            self._recording_failures(what, names) as settings,
         ):
             now_ms = self._clock.unix_ms()
             if only_if_due and not any(schedule.is_due(record_of(self._store, name), now_ms) for name in names):
@@ -139,8 +140,8 @@ class BackupOperations:
     # ---- the state and its images --------------------------------------------------------------------
 
     async def save_state(self, report: Reporter) -> None:
-        """Saves the images that no registry has, and then the state. That is worth having even if an image fails."""
-        async with self._locked(report, STATE):
+        """Backs up the images that no registry has, and the state. The state is saved even if an image fails."""
+        async with self._lock_repositories(report, STATE):
             self.state_changed_at_ms = 0
             images, bases, state = await self._read_state()
             saving_images = asyncio.create_task(self._save_images(images, report), name="backup-images")
@@ -157,7 +158,7 @@ class BackupOperations:
             needed = set(images).union(*(each.image_ids for each in states))
             unneeded = [backup.id for backup in saving_images.result() if needed.isdisjoint(backup.image_ids)]
             if states and unneeded and schedule.is_prune_due(record_of(self._store, IMAGES), self._clock.unix_ms()):
-                async with self._locked(report, IMAGES):
+                async with self._lock_repositories(report, IMAGES):
                     await self._forget(settings, IMAGES, self._steps.own_node_id, report, backup_ids=unneeded)
 
     async def _read_state(self) -> tuple[dict[str, str], dict[str, str], bytes]:
@@ -173,11 +174,11 @@ class BackupOperations:
     async def _save_state(
         self, image_ids: Iterable[str], bases: Mapping[str, str], state: bytes, report: Reporter
     ) -> tuple[BackupSettings, list[SavedBackup]]:
-        """Returns the target that was used, and the result of `_forget`."""
+        """Saves the state and applies its retention. Returns the target, and the backups of the state that remain."""
         what = "cannot back up the cluster's state"
         node_id = self._steps.own_node_id
         known, self.known_states = self.known_states, ()
-        async with self._attempt(what, [STATE]) as settings:
+        async with self._recording_failures(what, [STATE]) as settings:
             call = backup_call(settings, BackupCall.STEP_SAVE_STATE, STATE)
             call.description.image_ids.extend(sorted(image_ids))
             call.description.base_images.extend(f"{name}@{image_id}" for name, image_id in bases.items())
@@ -208,7 +209,7 @@ class BackupOperations:
         what = "cannot back up the images"
         if not images and self._store.get(BackupRecord, IMAGES) is None:
             return []
-        async with self._locked(report, IMAGES), self._attempt(what, [IMAGES]) as settings:
+        async with self._lock_repositories(report, IMAGES), self._recording_failures(what, [IMAGES]) as settings:
             backups = await self._steps.list_backups(what, settings, IMAGES)
             present = {image_id for backup in backups for image_id in backup.image_ids}
             failures = []
@@ -247,7 +248,7 @@ class BackupOperations:
     async def check(self, repository: str, report: Reporter) -> None:
         """Reads a whole repository. Damage stays on record until a check finds none."""
         what = f"the check of the backups of {subject_of(repository)} failed"
-        async with self._turn_to_check(repository):
+        async with self._lock_for_check(repository):
             settings = records.require_settings(self._store, what)
             try:
                 await self._verify(what, settings, repository, report)
@@ -258,8 +259,12 @@ class BackupOperations:
             await records.write(self._store, what, settings, partial(_set_damage, repository, None))
 
     @asynccontextmanager
-    async def _turn_to_check(self, repository: str) -> AsyncIterator[None]:
-        """Holds neither lock while it waits for the other. A long backup or check would hold up those of others."""
+    async def _lock_for_check(self, repository: str) -> AsyncIterator[None]:
+        """Takes both a repository's lock and the lock that allows one check at a time.
+
+        It never keeps one lock while it waits for the other, so a long backup does not delay the checks of other
+        repositories, and a long check does not delay their backups.
+        """
         lock = self._locks.setdefault(repository, asyncio.Lock())
         while True:
             async with lock:
@@ -289,10 +294,10 @@ class BackupOperations:
             advice = "bring them back, or make new ones with orch backup run; then repeat orch backup check"
             raise StepFailed(what, "they are missing from the target", advice, Cause.DAMAGED)
 
-    # ---- the steps of all ----------------------------------------------------------------------------
+    # ---- shared steps --------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _locked(self, report: Reporter, *names: str) -> AsyncIterator[None]:
+    async def _lock_repositories(self, report: Reporter, *names: str) -> AsyncIterator[None]:
         """Locks repositories. To avoid deadlocks, callers lock the state before the images, and volumes by name."""
         async with AsyncExitStack() as stack:
             for name in names:
@@ -304,7 +309,7 @@ class BackupOperations:
             yield
 
     @asynccontextmanager
-    async def _attempt(self, what: str, repositories: Sequence[str]) -> AsyncIterator[BackupSettings]:
+    async def _recording_failures(self, what: str, repositories: Sequence[str]) -> AsyncIterator[BackupSettings]:
         """Yields the target to write to, and records a step that fails."""
         settings = records.writable_settings(self._store, what)
         try:
@@ -317,7 +322,11 @@ class BackupOperations:
     async def _save(
         self, what: str, node_id: str, call: BackupCall, report: Reporter, data: bytes = b""
     ) -> list[SavedBackup]:
-        """Returns one new backup for each repository. A node must not claim another's, or put off its next one."""
+        """Has a node save a backup in each repository of a call, and returns those backups.
+
+        The node's answer is not trusted: it must name exactly those repositories, and the leader corrects its team and
+        time. A backup that was dated in the future would postpone the next one.
+        """
         call.description.time_unix_ms = self._clock.unix_ms()
         saved = await self._steps.run(what, node_id, call, report, data)
         if sorted(each.repository for each in saved) != sorted(each.name for each in call.repositories):
@@ -352,10 +361,11 @@ class BackupOperations:
         keep: Retention | None = None,
         backup_ids: Iterable[str] = (),
     ) -> list[SavedBackup]:
-        """Applies the retention, and returns the backups that are left. Returns none if it was not applied."""
+        """Applies the retention policy. Returns the remaining backups, or an empty list if it was not applied."""
         what = f"cannot remove old backups of {subject_of(repository)}"
         record = record_of(self._store, repository)
-        # An old backup may be the only sound one. Another cluster's writes are on the state's record, but affect all.
+        # In a damaged repository, an old backup may be the only intact one. Writes by another cluster are recorded as
+        # damage to the state, but affect every repository.
         if record.HasField("damage") or record_of(self._store, STATE).HasField("damage"):
             return []
         call = backup_call(settings, BackupCall.STEP_FORGET, repository)
@@ -376,7 +386,7 @@ class BackupOperations:
 
 
 def warning_of(error: OrchError) -> str:
-    """Puts an error on one line."""
+    """Formats an error as a one-line warning."""
     return f"{error.what}: {error.why}; {error.advice}".rstrip(":; ")
 
 
@@ -397,7 +407,7 @@ def _set_failure(repositories: Sequence[str], error: StepFailed, transaction: Tr
 
 
 def _set_retention_failure(repository: str, error: StepFailed, transaction: Transaction) -> None:
-    """Reports the failure, but does not retry a backup that is complete."""
+    """Records that old backups could not be removed. The new backup is complete, so it is not retried."""
     record = record_of(transaction, repository)
     why = f"it was saved, but old backups cannot be removed: {error.why}"
     record.failure.CopyFrom(schedule.continued(record.failure, why, error.advice, transaction.now_unix_ms))

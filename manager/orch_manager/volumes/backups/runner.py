@@ -64,7 +64,7 @@ class BackupRunner:
         self._operations = operations
         self._clock = clock
         self._tasks: set[asyncio.Task[None]] = set()
-        #: The repositories whose scheduled backup is running, or waits for its turn.
+        #: The repositories whose scheduled backup is running, or is queued.
         self._started: set[str] = set()
         self._wake = asyncio.Event()
 
@@ -134,7 +134,7 @@ class BackupRunner:
 
     async def _save(self, repository: str) -> None:
         try:
-            with suppress(StepFailed), CancellationGuard():  # its record has the time of the next attempt
+            with suppress(StepFailed), CancellationGuard():  # The record has the time of the next attempt.
                 if volume := volume_of(repository):
                     group = await self._operations.find_group(volume)
                     await self._operations.save_group(group, report_nothing, only_if_due=True)

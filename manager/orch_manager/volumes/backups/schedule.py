@@ -21,7 +21,8 @@ _DEFAULT_RETENTION: Final = Retention(
     weekly=defaults.BACKUP_KEEP_WEEKLY,
     monthly=defaults.BACKUP_KEEP_MONTHLY,
 )
-#: A retry waits this many times as long as the failure has lasted. Each may freeze a database, so they thin out fast.
+#: A retry waits this many times as long as the failure has lasted. The backoff is steep, because each attempt may
+#: freeze a database.
 _BACKOFF: Final = 4
 #: A backup from further in the future was timed by a wrong clock, and must not put off the next one.
 _CLOCK_SKEW_MS: Final = 60_000

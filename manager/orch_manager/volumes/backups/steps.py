@@ -20,7 +20,10 @@ _CHECK_NODE: Final = "check that orchd is running there: orch node ls"
 
 
 class StepFailed(FailedPrecondition):
-    """A node could not do a step. A client would take the node's own code for a refusal of its certificate or call."""
+    """Raised when a node cannot do a step of a backup.
+
+    It replaces the node's own error code, which a client would mistake for a refusal of its own certificate or call.
+    """
 
     def __init__(self, what: str, why: str, advice: str, cause: Cause = Cause.OTHER) -> None:
         super().__init__(what, why, advice)
@@ -51,7 +54,7 @@ class BackupSteps:
     Args:
         store: the cluster state.
         broker: opens relays to nodes.
-        own_node_id: this manager's node, which does all that needs no particular node.
+        own_node_id: this manager's node, which runs the steps that need no particular node.
     """
 
     def __init__(self, store: StoreReader, broker: RelayBroker, own_node_id: str) -> None:
@@ -62,7 +65,7 @@ class BackupSteps:
     async def list_backups(
         self, what: str, settings: BackupSettings, repository: str, warnings: list[str] | None = None
     ) -> list[SavedBackup]:
-        """Returns the readable backups in a repository, oldest first. One that does not exist has none.
+        """Returns the readable backups in a repository, oldest first. A missing repository has none.
 
         With `warnings`, damaged backups are reported there, and it is an error if there are no others.
         """

@@ -8,6 +8,7 @@ from typing import Any
 
 from orch_manager.relay.transfer_streams import TransferStreams
 from orch_manager.state.volumes.copies import OUT_OF_USE, STALE, UNUSED, actual_state, copy_on, lost_copies
+from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.execution import Execution
 from orch_manager.volumes.operations.planner import FORCE_ADVICE, Planner
@@ -42,9 +43,9 @@ async def export(planner: Planner, streams: TransferStreams) -> None:
             await warn(f"the copy of {name} on {node} is no longer in use, and may be out of date")
         if found.is_empty:
             await warn(f"volume {name} on {node} is empty")
-        if writers := await planner.read(planning.writers, name, source):
+        if writers := await planner.read(mounts.writers, name, source):
             await warn(
-                f"{planning.names(writers)} can write to {name} during the export, so the archive may be "
+                f"{mounts.names(writers)} can write to {name} during the export, so the archive may be "
                 "inconsistent; stop it first, or use the database's own backup tool"
             )
         reader.shown = Progress(volume=name, total_bytes=found.size_bytes)
@@ -83,9 +84,9 @@ async def plan_import(planner: Planner) -> Plan:
         source = target if target in data_nodes else planner.only_node(data_nodes, option)
     lost = next((copy.node_id for copy in lost_copies(planner.store, name)), "")
     if not source and not target:
-        suitable = await planner.read(planning.suitable_targets, what, [name], lost)
+        suitable = await planner.read(placement.suitable_targets, what, [name], lost)
         if lost:
-            suitable = await planner.read(planning.targets_with_other_volumes, [name], lost, suitable)
+            suitable = await planner.read(placement.targets_with_other_volumes, [name], lost, suitable)
         own = current_call().caller.forwarded_by or planner.leader.node_id
         target = own if own in suitable else suitable[0]
     plan = Plan(what, (name,), source or target, target or source, kind=Operation.KIND_IMPORT)

@@ -1,8 +1,8 @@
 """Gives a copy the form that its policy asks for: a btrfs subvolume, or a plain directory.
 
 A conversion copies the data like a move, but on the same node. The leader retries a conversion that fails while the
-tasks still run. Once it has stopped the tasks, it marks the copy, so that no leader stops them a second time. A person
-must then ask for the next attempt.
+tasks still run. Once it has stopped the tasks, it marks the copy, so that no leader stops them a second time. A user
+must then retry it manually, by moving the volume to its own node.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from orch_manager.state.volumes.copies import copy_on, record_form
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.operations import planning
+from orch_manager.volumes import mounts
 from orch_manager.volumes.operations.execution import Execution, start_operation
 from orch_manager.volumes.operations.moves import check_move, copy_archives, no_current_copy, prepare_move
 from orch_manager.volumes.operations.planner import LeaderParts, Planner
@@ -69,12 +69,12 @@ async def plan_conversion(planner: Planner) -> Plan:
     """Plans the conversion of a copy and of those that the same tasks need, so that the tasks stop only once."""
     name, node_id = planner.request.name, planner.target
     planner.what = f"cannot convert volume {name}"
-    names = await planner.read(planning.volumes_to_move, name, node_id)
+    names = await planner.read(mounts.volumes_to_move, name, node_id)
     await planner.check_access(names, node_id)
     copies = [
         copy
         for copy in _copies(planner.store, names, node_id)
-        if needs_conversion(planner.store, copy) and (copy.volume == name or not _awaits_person(copy))
+        if needs_conversion(planner.store, copy) and (copy.volume == name or not _needs_manual_retry(copy))
     ]
     volumes = tuple(copy.volume for copy in copies[:_AT_ONCE])
     plan = Plan(planner.what, volumes, node_id, node_id, kind=Operation.KIND_CONVERT, force=True)
@@ -149,7 +149,7 @@ def _record_failure(volumes: Sequence[str], node_id: str, failure: LastingFailur
 
 
 async def _convert(leader: LeaderParts, copy: VolumeCopy) -> bool:
-    """Converts a copy on the leader's own initiative. Returns whether that has succeeded, and records a failure."""
+    """Converts a copy on the leader's own initiative, and records a failure. Returns whether it has succeeded."""
     planner = Planner(leader, VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name=copy.volume, target=copy.node_id))
     volumes: Sequence[str] = [copy.volume]
     try:
@@ -175,18 +175,18 @@ def _check_node(reader: StoreReader, plan: Plan, copies: Sequence[VolumeCopy]) -
     if not all(copy.is_subvolume for copy in copies) and (problem := pool_problem(node)):
         raise FailedPrecondition(plan.what, f"{name} has no btrfs: {problem}", "fix that, or move it to another node")
     reason = task_states.unschedulable_reason(node)
-    if reason and planning.mounting_tasks(reader, plan.volumes, node.id):
+    if reason and mounts.mounting_tasks(reader, plan.volumes, node.id):
         why = f"the tasks that mount it could not start again, because {name} is {reason}"
         raise FailedPrecondition(plan.what, why, "let the node take tasks")
 
 
-def _awaits_person(copy: VolumeCopy) -> bool:
+def _needs_manual_retry(copy: VolumeCopy) -> bool:
     return copy.conversion_failure.code == _STOPPED_TASKS
 
 
 def _releasing(reader: StoreReader, copy: VolumeCopy) -> Iterator[Service]:
     """Yields the services whose release a stop could fail: those that mount a copy, and the rest of their stacks."""
-    tasks = planning.dependents(reader, [copy.volume], copy.node_id)
+    tasks = mounts.dependents(reader, [copy.volume], copy.node_id)
     for mounting in filter(None, (reader.get(Service, key) for key in {task.service_id for task in tasks})):
         stack = reader.find(Service, stack_id=mounting.stack_id) if mounting.stack_id else [mounting]
         for service in stack:
@@ -239,7 +239,7 @@ def _survey(reader: StoreReader) -> tuple[list[VolumeCopy], list[VolumeCopy]]:
         if not needs_conversion(reader, copy):
             if copy.HasField("conversion_failure"):
                 settled.append(copy)
-        elif not _awaits_person(copy):
+        elif not _needs_manual_retry(copy):
             pending.append(copy)
     return pending, settled
 
@@ -248,6 +248,6 @@ def _may_begin(reader: StoreReader, copy_id: str) -> bool:
     copy = reader.get(VolumeCopy, copy_id)
     if copy is None or reader.find(Operation, locks=copy.volume):
         return False
-    if not needs_conversion(reader, copy) or _awaits_person(copy):
+    if not needs_conversion(reader, copy) or _needs_manual_retry(copy):
         return False
     return task_states.node_is_up(reader.get(Node, copy.node_id)) and not any(_releasing(reader, copy))

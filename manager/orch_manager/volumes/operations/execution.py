@@ -19,7 +19,8 @@ from orch_manager.state.volumes.copies import copy_on, node_name
 from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.volumes.operations import locks, planning
+from orch_manager.volumes import mounts
+from orch_manager.volumes.operations import locks
 from orch_manager.volumes.operations.planner import TARGET_ERRORS, Planner
 from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.operations.runner import OperationRun
@@ -48,10 +49,9 @@ async def start_operation(planner: Planner, plan: Plan, execute: Executor) -> Op
     Raises:
         OrchError: the request has not confirmed what the plan would do, or the operation cannot start.
     """
-    request = planner.request
-    if request.confirmed_volumes and (
-        others := [name for name in plan.volumes if name not in request.confirmed_volumes]
-    ):
+    confirmed = planner.request.confirmed_volumes
+    others = [name for name in plan.volumes if name not in confirmed]
+    if confirmed and others:
         why = f"it would also change {', '.join(others)}, and that has not been confirmed"
         raise FailedPrecondition(plan.what, why, "repeat the command to see the details")
     if plan.loses_writes:
@@ -184,12 +184,12 @@ class Execution:
         """Locks the copies, and waits until no process on a reachable node has them mounted."""
         await self.lock(plan)
         if self._replaced:
-            self.streams.say(f"Stopping {planning.names([task for task, _ in self._replaced])}")
+            self.streams.say(f"Stopping {mounts.names([task for task, _ in self._replaced])}")
         clock = self._registry.clock
         started_s = clock.monotonic_s()
         while True:
             up = filter(self.planner.is_up, (plan.source, plan.target))
-            using = await self.planner.read(planning.mounting_tasks, plan.volumes, *up)
+            using = await self.planner.read(mounts.mounting_tasks, plan.volumes, *up)
             if plan.kind == Operation.KIND_FAILOVER:  # A failed disk can keep the old tasks alive for ever.
                 source = self.store.get(Node, plan.source)
                 using = [task for task in using if not task_states.is_on_failed_pool(task, source)]
@@ -198,7 +198,7 @@ class Execution:
             if any(map(task_states.should_run, using)):  # A node has restarted a task while it was disconnected.
                 await self.lock(plan)
             if clock.monotonic_s() - started_s > 2 * max(map(stop_wait_ms, using)) / 1000:
-                raise FailedPrecondition(plan.what, f"{planning.names(using)} does not stop", "check it with orch ps")
+                raise FailedPrecondition(plan.what, f"{mounts.names(using)} does not stop", "check it with orch ps")
             await asyncio.sleep(_POLL_S)
 
     async def switch(self, plan: Plan, writers: Sequence[NodeEnd], *, is_source_empty: bool = False) -> None:
@@ -224,18 +224,18 @@ class Execution:
     async def _wait_for_mounting_tasks(self, plan: Plan) -> None:
         """Waits for the replacements, and warns of those that do not start.
 
-        That is not an error, because an error would suggest that the data is still where it was.
+        This raises no error, because an error would suggest that the data is still where it was.
         """
         target = self.planner.node_name(plan.target)
         awaited = [(task, new) for task, new in self._replaced if task.status.state == task_states.RUNNING]
         if plan.replaces_data:  # The tasks of a node that is down have been waiting for the data.
             slots = {(task.service_id, slot_of(task)) for task, _ in awaited}
-            starting = await self.planner.read(planning.starting_tasks, plan.volumes, plan.target)
+            starting = await self.planner.read(mounts.starting_tasks, plan.volumes, plan.target)
             awaited += [(task, task.id) for task in starting if (task.service_id, slot_of(task)) not in slots]
         if plan.kind == Operation.KIND_FAILOVER:  # Containers stay behind, as the plan has said.
             awaited = [(task, new) for task, new in awaited if not is_standalone(task)]
         if awaited:
-            self.streams.say(f"Starting {planning.names([task for task, _ in awaited])} on {target}")
+            self.streams.say(f"Starting {mounts.names([task for task, _ in awaited])} on {target}")
         clock = self._registry.clock
         deadline_s = clock.monotonic_s() + defaults.VOLUME_TRANSFER_IDLE_MS / 1000
 
@@ -254,10 +254,10 @@ class Execution:
 
 def _start_problem(reader: StoreReader, task: Task, node: str) -> str:
     service = reader.get(Service, task.service_id)
-    if service and is_waiting(service) and task.status.unschedulable:  # the node is eligible for only its new revision
+    if service and is_waiting(service) and task.status.unschedulable:  # Only its new revision may use the node.
         return f"{task.service_name} has not started yet: its release {service.rollout.wait.message}"
     why = task.status.error or task.status.message
-    return f"{planning.names([task])} has not started on {node}: {why}; see orch ps {task.service_name}"
+    return f"{mounts.names([task])} has not started on {node}: {why}; see orch ps {task.service_name}"
 
 
 def _replacement(reader: StoreReader, stopped: Task, task_id: str) -> Task | None:

@@ -17,6 +17,7 @@ from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.groups import volume_group
 from orch_manager.volumes.operations import planning
@@ -24,6 +25,7 @@ from orch_manager.volumes.operations.execution import Execution, require_consent
 from orch_manager.volumes.operations.moves import execute_move, plan_move_between
 from orch_manager.volumes.operations.planner import LeaderParts, Planner
 from orch_manager.volumes.operations.planning import Plan
+from orch_manager.volumes.standbys.groups import ADD_STANDBY_ADVICE
 from orch_manager.volumes.standbys.sending import list_snapshots
 from orch_manager.volumes.standbys.snapshots import origin_of
 from orch_model.backups.repositories import repository_of
@@ -52,13 +54,12 @@ async def fail_over(leader: LeaderParts, volume: str, snapshot_id: str) -> None:
         request.skip_move = skip_move
         planner = Planner(leader, request)
         plan = await planner.plan(plan_failover)
-        is_promotion = plan.kind == Operation.KIND_FAILOVER
-        if is_promotion and (
-            why := await planner.read(planning.failover_obstacle, plan.volumes, plan.source, plan.target)
-        ):
+        if plan.kind == Operation.KIND_MOVE:
+            run = await start_operation(planner, plan, execute_move)
+        elif why := await planner.read(placement.failover_obstacle, plan.volumes, plan.source, plan.target):
             raise FailedPrecondition(plan.what, why, f"to continue anyway: orch volume failover {volume}")
-        execute = execute_failover if is_promotion else execute_move
-        run = await start_operation(planner, plan, execute)
+        else:
+            run = await start_operation(planner, plan, execute_failover)
         await run.wait()
 
     try:
@@ -71,7 +72,7 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
     """Returns a volume's current or lost copy, followed by the members of its group that are in the same snapshot.
 
     Raises:
-        OrchError: it has no standby.
+        OrchError: the volume has no standby.
     """
     known = copies_of(reader, volume)
     if not known:
@@ -84,8 +85,7 @@ def standby_group(reader: StoreReader, what: str, volume: str) -> list[VolumeCop
         if policies_of(reader, volume).standby_ms:
             why = "no node of the cluster has received a snapshot of it"
             raise FailedPrecondition(what, why, "`orch status` says why, and how else to continue")
-        advice = "add `x-orch: {standby: 1m}` to the volume in its stack file, and deploy that"
-        raise FailedPrecondition(what, "it has no standby", advice)
+        raise FailedPrecondition(what, "it has no standby", ADD_STANDBY_ADVICE)
 
     def is_in_snapshot(copy: VolumeCopy) -> bool:
         is_same = (copy.standby.node_id, copy.standby.snapshot_id) == (named.standby.node_id, named.standby.snapshot_id)
@@ -178,25 +178,20 @@ async def _present_snapshot(planner: Planner, copies: Sequence[VolumeCopy]) -> V
     )
 
 
-def _waiting_reasons(reader: StoreReader, plan: Plan) -> list[str]:
-    """Returns why any task that mounts the volumes, even a job or a reader, would still wait after a promotion."""
-    found = []
+def _warnings(reader: StoreReader, plan: Plan) -> list[str]:
+    """Warns of any task that would still wait after a promotion, even a job or a reader, and of a newer backup."""
+    source = node_name(reader, plan.source)
+    warnings = []
     try:
         planning.check_target(reader, plan)
     except FailedPrecondition as error:
-        found.append(error.why)
-    needed = planning.other_volumes(reader, plan.volumes, plan.source)
+        warnings.append(error.why)
+    needed = mounts.other_volumes(reader, plan.volumes, plan.source)
     if left := ", ".join(name for name in needed if _is_on(reader, name, plan.source)):
-        found.append(f"the same tasks also need {left} from {node_name(reader, plan.source)}")
-    return found
-
-
-def _warnings(reader: StoreReader, plan: Plan) -> list[str]:
-    warnings = _waiting_reasons(reader, plan)
-    source = node_name(reader, plan.source)
+        warnings.append(f"the same tasks also need {left} from {source}")
     warnings += [
         f"container {task.service_name} cannot leave {source}; afterwards, remove it and run it again"
-        for task in filter(is_standalone, planning.dependents(reader, plan.volumes, plan.source))
+        for task in filter(is_standalone, mounts.dependents(reader, plan.volumes, plan.source))
     ]
     saved_ms = record_of(reader, repository_of(plan.volumes[0])).last.time_unix_ms
     if plan.loses_writes and saved_ms > plan.backup_time_unix_ms:
@@ -269,7 +264,7 @@ def _record_snapshot(plan: Plan, transaction: Transaction) -> None:
 def _loses_nothing(reader: StoreReader, copies: Sequence[VolumeCopy]) -> bool:
     """Returns whether the node sent the standby's snapshot when it shut down, and has not run since.
 
-    Managers that have been restored from a backup cannot know the latter.
+    Managers that have been restored from a backup cannot know whether the node has run since.
     """
     node = reader.get(Node, copies[0].node_id) or Node()
     return not node.status.restored and all(copy.standby.is_final for copy in copies)

@@ -25,14 +25,8 @@ from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records
-from orch_manager.volumes.operations.planning import (
-    Plan,
-    check_mounting_tasks,
-    check_replaceable,
-    mounting_tasks,
-    rejected_tasks,
-    unplaced_tasks,
-)
+from orch_manager.volumes.mounts import mounting_tasks, rejected_tasks, unplaced_tasks
+from orch_manager.volumes.operations.planning import Plan, check_mounting_tasks, check_replaceable
 from orch_model.backups.repositories import repository_of
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import is_standalone, slot_of

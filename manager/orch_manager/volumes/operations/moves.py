@@ -23,8 +23,8 @@ from orch_manager.state.volumes.copies import (
 )
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.groups import VolumeGroup
-from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.execution import Execution
 from orch_manager.volumes.operations.planner import Planner
 from orch_manager.volumes.operations.planning import Plan
@@ -69,16 +69,16 @@ async def plan_move_between(
         return replace(plan, summary=f"Volume {name} is already on {planner.node_name(target)}.")
     if is_replaced or source == target:
         raise no_current_copy(planner, source)
-    if await planner.read(planning.is_bound_to_node, name, source):
+    if await planner.read(mounts.is_bound_to_node, name, source):
         why = "it belongs to a global service, which has a separate copy on each node"
         raise FailedPrecondition(what, why, "export it, and import it with --node NODE --force")
-    volumes = await planner.read(planning.volumes_to_move, name, source)
+    volumes = await planner.read(mounts.volumes_to_move, name, source)
     await planner.check_access(volumes, source)
     plan = replace(plan, volumes=volumes, is_target_chosen=not planner.target)
     targets = [target]
     if not target:
         avoided = {resolve(store, Node, reference).id for reference in planner.request.avoided}
-        targets = await planner.read(planning.suitable_targets, what, volumes, source, avoided)
+        targets = await planner.read(placement.suitable_targets, what, volumes, source, avoided)
     if keeps_data:
         plan = replace(plan, kept=await planner.names_for_kept(volumes, target))
         for kept in filter(None, plan.kept.values()):

@@ -29,6 +29,7 @@ from orch_manager.state.volumes.copies import (
 )
 from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.request_threads import in_thread
+from orch_manager.volumes import mounts
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.operations.runner import OperationRunner
@@ -208,10 +209,10 @@ class Planner:
         if plan.source == plan.target or not self.is_up(plan.source):
             return
         name = plan.volumes[0]
-        using = await self.read(planning.mounting_tasks, [name], plan.source)
-        group = await self.read(planning.volumes_to_move, name, plan.source) if using else ()
+        using = await self.read(mounts.mounting_tasks, [name], plan.source)
+        group = await self.read(mounts.volumes_to_move, name, plan.source) if using else ()
         if others := [each for each in group if each not in plan.volumes]:
-            why = f"{planning.names(using)} also needs {', '.join(others)} on {self.node_name(plan.source)}"
+            why = f"{mounts.names(using)} also needs {', '.join(others)} on {self.node_name(plan.source)}"
             advice = f"first run: orch volume move {name} {self.node_name(plan.target)}"
             raise FailedPrecondition(plan.what, why, advice)
 

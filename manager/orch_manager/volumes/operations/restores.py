@@ -11,7 +11,6 @@ from typing import Final
 from orch_manager.relay.transfer_streams import NodeEnd
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.task_states import node_is_up
-from orch_manager.state.volumes.backups import settings_of
 from orch_manager.state.volumes.copies import (
     CURRENT,
     copies_of,
@@ -20,7 +19,8 @@ from orch_manager.state.volumes.copies import (
     require_room,
 )
 from orch_manager.store.tables import StoreReader
-from orch_manager.volumes.backups.records import predates_removal, record_of, volume_exists
+from orch_manager.volumes import mounts, placement
+from orch_manager.volumes.backups.records import predates_removal, record_of, require_settings, volume_exists
 from orch_manager.volumes.backups.steps import BackupSteps, require_node_up
 from orch_manager.volumes.groups import written_with
 from orch_manager.volumes.operations import planning
@@ -58,11 +58,7 @@ class _RestoreChoices:
 
     async def plan(self) -> Plan:
         planner, request = self._planner, self._request
-        settings = settings_of(self._store)
-        if settings is None:
-            raise FailedPrecondition(
-                self._what, "the cluster has no backup target", "see orch backup target set --help"
-            )
+        settings = require_settings(self._store, self._what)
         if request.new_name:
             await self._check_new_name()
         backups = await self._choose_backups(settings)
@@ -205,12 +201,12 @@ class _RestoreChoices:
             in_place = Plan(self._what, volumes, source, source, kind=Operation.KIND_RESTORE)
             await self._planner.read(planning.check_default_target, in_place)
             return [source]
-        suitable = await self._planner.read(planning.suitable_targets, self._what, volumes, source)
+        suitable = await self._planner.read(placement.suitable_targets, self._what, volumes, source)
         if self._request.new_name:
             # The constraints of the original's services may keep its data off some workers. A manager has the key
             # anyway.
             suitable.sort(key=lambda node_id: node_id != self._planner.leader.node_id)
-        return await self._planner.read(planning.targets_with_other_volumes, volumes, source, suitable)
+        return await self._planner.read(placement.targets_with_other_volumes, volumes, source, suitable)
 
     async def _warn_about_source(self, plan: Plan) -> None:
         """Warns of what stays behind on a node that is down or has been removed."""
@@ -219,7 +215,7 @@ class _RestoreChoices:
             return
         if self._store.get(Node, plan.source) is not None:
             self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
-        others = await self._planner.read(planning.other_volumes, plan.volumes, plan.source)
+        others = await self._planner.read(mounts.other_volumes, plan.volumes, plan.source)
         if awaited := ", ".join(name for name in others if _data_nodes(self._store, name) == [plan.source]):
             self._warn(f"the same tasks also need {awaited} from {node}; `orch status` says how to continue")
 
@@ -270,7 +266,7 @@ async def execute_restore(execution: Execution, plan: Plan) -> None:
         absent = tuple(name for name in plan.volumes if not copy_on(execution.store, name, plan.source))
         if plan.source != plan.target:
             plan = replace(plan, absent=absent)
-        elif absent == plan.volumes and not await planner.read(planning.mounting_tasks, absent, plan.target):
+        elif absent == plan.volumes and not await planner.read(mounts.mounting_tasks, absent, plan.target):
             await execution.lock(plan)  # A task must not start with an empty volume meanwhile.
         moment = backup_time(plan.backup_time_unix_ms)
         execution.streams.say(f"Restoring {', '.join(plan.volumes)} as of {moment} on {planner.node_name(plan.target)}")

@@ -15,6 +15,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.state.volumes.copies import CURRENT, copy_on
 from orch_manager.store.request_threads import in_thread
+from orch_manager.volumes import mounts
 from orch_manager.volumes.operations import failovers, planning, shutdowns
 from orch_manager.volumes.operations.archives import execute_import, export, plan_import
 from orch_manager.volumes.operations.conversions import Conversions, execute_conversion, is_conversion, plan_conversion
@@ -145,7 +146,7 @@ class VolumeTransferApi:
         with translate_errors(f"cannot move the volumes of {request.source}"):
             await self._store.read_barrier()
         source = resolve(self._store, Node, request.source).id
-        for name in await in_thread(self._store, partial(planning.movable_volumes, self._store, source)):
+        for name in await in_thread(self._store, partial(mounts.movable_volumes, self._store, source)):
             copy = copy_on(self._store, name, source)
             if copy is None or copy.state != CURRENT:  # It has moved together with an earlier volume.
                 continue

@@ -10,8 +10,8 @@ from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_manager.volumes import mounts
 from orch_manager.volumes.groups import VolumeGroup
-from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.failovers import fail_over
 from orch_manager.volumes.operations.planner import LeaderParts
 from orch_manager.volumes.operations.runner import OperationRun
@@ -105,7 +105,7 @@ async def _send_last_snapshot(parts: LeaderParts, group: VolumeGroup) -> None:
 
 async def _is_unused(parts: LeaderParts, group: VolumeGroup) -> bool:
     """Returns whether both the record and the node say that no task has the volumes mounted."""
-    if planning.mounting_tasks(parts.registry.store, group.volumes, group.node_id):
+    if mounts.mounting_tasks(parts.registry.store, group.volumes, group.node_id):
         return False
     result = await parts.node_calls.ask(group.node_id, NodeCall(volume_list=VolumeListCall()))
     unused = {volume.name for volume in result.volume_list.volumes if not volume.used_by}

@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from orch_manager import background
 from orch_manager.clock import Clock
@@ -20,6 +20,7 @@ from orch_manager.state.volumes.protection import configured_lease_ms, has_enoug
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.volumes.groups import VolumeGroup
+from orch_manager.volumes.placement import failover_obstacle
 from orch_manager.volumes.standbys.groups import group_of
 from orch_proto import defaults
 from orch_proto.control_pb2 import FailoverTrouble
@@ -36,13 +37,6 @@ _CHECK_S: Final = defaults.LEASE_MS / defaults.LEASE_RENEWALS / 2 / 1000
 #: the time that the checks took.
 _PREDICTION_PERIOD_S: Final = 5.0
 _PREDICTION_REST: Final = 20
-
-
-class PlacementCheck(Protocol):
-    """The signature of `failover_obstacle`, which is passed in because `operations` imports this package."""
-
-    def __call__(self, reader: StoreReader, volumes: Sequence[str], source: str, target: str, /) -> str:
-        """Returns why the services of a group could not start on the standby's node, or an empty string."""
 
 
 def refusal_reason(reader: StoreReader, group: VolumeGroup, ended_unix_ms: int) -> str:
@@ -81,7 +75,6 @@ class AutomaticFailovers:
         store: the cluster state.
         leases: knows when each lease ends.
         fail_over: switches a volume's group to a snapshot, given the volume's name and the snapshot's ID.
-        placement_check: says why the tasks could not start after a failover. The failover runs the same check.
         clock: the time source.
     """
 
@@ -90,13 +83,11 @@ class AutomaticFailovers:
         store: Store,
         leases: Leases,
         fail_over: Callable[[str, str], Awaitable[object]],
-        placement_check: PlacementCheck,
         clock: Clock,
     ) -> None:
         self._store = store
         self._leases = leases
         self._fail_over = fail_over
-        self._placement_check = placement_check
         self._clock = clock
         #: The volumes that would not fail over now. It is replaced, never changed, so threads may read it.
         self.troubles: Sequence[FailoverTrouble] = ()
@@ -196,7 +187,7 @@ class AutomaticFailovers:
             return dict.fromkeys(group.volumes, "")  # Status reports a missing standby as a problem of its own.
         why = self._refusal(group)
         if not why:
-            check = partial(self._placement_check, self._store, group.volumes, group.node_id, group.standby.node_id)
+            check = partial(failover_obstacle, self._store, group.volumes, group.node_id, group.standby.node_id)
             why = await self._store.read_in_thread("failover checks", check)
         return dict.fromkeys(group.volumes, why)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from orch_manager.state.volumes.copies import copy_on, lost_copies, node_name, usable_copies
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import copy_of
@@ -11,6 +13,8 @@ from orch_manager.volumes.groups import VolumeGroup, volume_group
 from orch_proto.backups_pb2 import LastingFailure
 from orch_proto.objects_pb2 import VolumeCopy, VolumeStandby
 from orch_rpc.errors import FailedPrecondition
+
+ADD_STANDBY_ADVICE: Final = "add `x-orch: {standby: 1m}` to the volume in its stack file, and deploy that"
 
 
 def group_of(reader: StoreReader, volume: str) -> VolumeGroup:
@@ -24,8 +28,7 @@ def group_of(reader: StoreReader, volume: str) -> VolumeGroup:
     if not copies:
         raise FailedPrecondition(what, "no node has data in a volume with this name", "see orch volume ls")
     if not policies_of(reader, volume).standby_ms:
-        advice = "add `x-orch: {standby: 1m}` to the volume in its stack file, and deploy that"
-        raise FailedPrecondition(what, "its definition does not ask for one", advice)
+        raise FailedPrecondition(what, "its definition does not ask for one", ADD_STANDBY_ADVICE)
     if len(copies) > 1:
         nodes = ", ".join(sorted(node_name(reader, copy.node_id) for copy in copies))
         advice = f"keep one, and remove the others: orch volume rm --node NODE {volume}"

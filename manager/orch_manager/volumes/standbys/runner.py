@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from orch_manager import background
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -21,10 +21,10 @@ from orch_manager.state.task_states import unschedulable_reason
 from orch_manager.state.volumes.copies import CURRENT, copy_on, node_name, usable_copies, volume_sources
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import copy_of
-from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync
 from orch_manager.volumes.groups import VolumeGroup
+from orch_manager.volumes.placement import suitable_targets
 from orch_manager.volumes.standbys import schedule
 from orch_manager.volumes.standbys.cleaner import SnapshotCleaner
 from orch_manager.volumes.standbys.groups import group_of, record_failure, record_standby
@@ -49,15 +49,6 @@ _PAUSE_S: Final = 0.2
 _IDLE_S: Final = 30.0
 
 
-class SuitableNodes(Protocol):
-    """The signature of `suitable_targets`, which is passed in because `operations` imports this package."""
-
-    def __call__(
-        self, reader: StoreReader, what: str, volumes: Collection[str], source: str, /, *, needs_room: bool
-    ) -> list[str]:
-        """Returns the IDs of the nodes that could have the standby, best first."""
-
-
 @dataclass(frozen=True, slots=True)
 class StandbyParts:
     """The parts of the leader that the standby service depends on."""
@@ -68,7 +59,6 @@ class StandbyParts:
     locks: SnapshotLocks
     cleaner: SnapshotCleaner
     image_copies: ImageCopies
-    suitable_nodes: SuitableNodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +247,7 @@ class _Runner:
 
         A node without room is better than none: room can still be made after an outage, but a standby cannot.
         """
-        find = partial(self._parts.suitable_nodes, self._store, _what(group), group.volumes, group.node_id)
+        find = partial(suitable_targets, self._store, _what(group), group.volumes, group.node_id, for_standby=True)
         try:
             return find(needs_room=True), None
         except FailedPrecondition as error:

@@ -83,7 +83,7 @@ async def send_snapshot(
 async def refresh_during_move(registry: SessionRegistry, broker: RelayBroker, volume: str, target: str) -> None:
     """Keeps a volume's standby up to date until it is cancelled.
 
-    A long move to a third node holds the snapshot lock, so the usual background service cannot do that.
+    A move pauses the volume's scheduled snapshots, and a move to a third node can take hours.
     """
     store, what = registry.store, f"cannot update the standby of {volume}"
     # Only the snapshots of this loop are deleted. An earlier one may be the parent of the move's.

@@ -35,7 +35,7 @@ def origin_of(snapshot_id: str) -> Origin | None:
 
 
 def outdated(reader: StoreReader, volume: str, node_id: str, snapshot_ids: Iterable[str]) -> list[str]:
-    """Returns the snapshots on a node whose data the volume's current copy has superseded, except the standby's."""
+    """Returns the snapshots on a node whose data the volume's current copy has replaced, except the standby's."""
     current = usable_copies(reader, volume)
     if len(current) != 1:
         return []

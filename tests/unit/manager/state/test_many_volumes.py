@@ -12,8 +12,8 @@ from orch_manager.admission.volume_policies import check_policies, write_policy_
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import CURRENT, kept_copies, new_copy
 from orch_manager.store.tables import State
-from orch_manager.volumes.operations.planning import suitable_targets
 from orch_manager.volumes.operations.shutdowns import _groups_on
+from orch_manager.volumes.placement import suitable_targets
 from orch_manager.volumes.standbys.groups import group_of
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.objects_pb2 import NODE_STATE_READY, WAIT_REASON_DATA, Node, Service, Volume, VolumeCopy
@@ -81,7 +81,7 @@ def test_few_passes(work: str) -> None:
     with (
         patch.object(state, "find", wraps=state.find) as find,
         patch.object(state, "all", wraps=state.all) as read_all,
-        patch("orch_manager.volumes.operations.planning.pool_problem", return_value=""),
+        patch("orch_manager.volumes.placement.pool_problem", return_value=""),
     ):
         WORK[work](state)
     assert find.call_args_list.count(call(Service, standalone=False)) < 10
