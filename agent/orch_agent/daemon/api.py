@@ -198,7 +198,7 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         target: BackupTarget | None = None,
         only_node: str = "",
     ) -> daemon.RestoreClusterResponse:
-        """Restores a cluster's state, and goes on if the client disconnects.
+        """Restores a cluster's state, and continues if the client disconnects.
 
         An interruption could leave a surviving worker without its agent, or with a manager's certificate and no state.
         """

@@ -52,7 +52,7 @@ class Proceed(Message, frozen=True):
 
 
 class Processed(Message, frozen=True):
-    """A progress message from the helper, which the agent forwards to the caller as an `Progress`."""
+    """A progress message from the helper, which the agent forwards to the caller as a `Progress`."""
 
     phase: _Phase
     done_bytes: _Size

@@ -18,7 +18,7 @@ _log = loggers.get("volumes")
 #: How long a check waits for its write. The result of a slower write is used by a later check.
 _WRITE_WAIT_S: Final = 0.25
 #: The errors that mean a lack of resources. The disk itself works, so they are no reason for a failover.
-_SHORTAGES: Final = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+_OUT_OF_RESOURCES: Final = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
 
 
 class PoolProbe:
@@ -62,7 +62,7 @@ class PoolProbe:
             else:  # A node needs no pool unless it has a volume whose data was in one.
                 is_missing = any(map(self._store.is_subvolume, self._store.names()))
         except OSError as error:
-            if error.errno in _SHORTAGES:
+            if error.errno in _OUT_OF_RESOURCES:
                 return ""
             return f"{self._name} cannot be written ({os.strerror(error.errno or errno.EIO)})"
         return f"{self._name} is missing" if is_missing else ""

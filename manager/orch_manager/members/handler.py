@@ -35,9 +35,7 @@ from orch_rpc.errors import (
     rpc_errors,
 )
 from orch_rpc.tls import ManagerChannels
-from orch_support import loggers
 
-_log = loggers.get("members")
 _Context = Any
 _DIAL_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 

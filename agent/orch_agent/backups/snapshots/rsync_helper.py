@@ -65,7 +65,7 @@ class CopyVolumes(Message, frozen=True):
 
 
 class CopyProgress(Message, frozen=True):
-    """The fields of an `Progress` that the helper knows."""
+    """The fields of a `Progress` that the helper knows."""
 
     volume: str
     done_bytes: _Size

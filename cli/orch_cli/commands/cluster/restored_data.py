@@ -55,8 +55,8 @@ async def name_images(cluster: orch.Client) -> list[str]:
             is_id = "@" in name or image_id.startswith((name, f"sha256:{name}"))
             may_assign = not is_id and ImageScope(service.team).refusal(name) is None
             if not await _has_image(cluster, image_id):
-                user = service.spec.annotations.name
-                failures.append(f"No node has the image {name} of {user}. Build or load it, and deploy again.")
+                service_name = service.spec.annotations.name
+                failures.append(f"No node has the image {name} of {service_name}. Build or load it, and deploy again.")
             elif may_assign and not await _has_image(cluster, name):
                 await cluster.images.tag(image_id, name)
     return failures
@@ -98,11 +98,11 @@ class VolumeRestores:
                 self._failures[name] = f"{why}; to restore it anyway: orch volume restore {name}"
             else:
                 wanted.append(volume)
-        slots = asyncio.Semaphore(defaults.PARALLEL_RESTORES)
+        permits = asyncio.Semaphore(defaults.PARALLEL_RESTORES)
         with transfer_display() as show:
             async with first_error_group() as tasks:
                 for batch in related_volumes(wanted, groups):
-                    tasks.create_task(self._restore_in_turn(batch, slots, show), name="volume-restore")
+                    tasks.create_task(self._restore_batch(batch, permits, show), name="volume-restore")
         for name, each in sorted(self._restored.items()):
             moment = format_time(each.backup_time_unix_ms)
             print(f"Restored {name} as of {moment} on {each.target} ({format_size(each.size_bytes)}).", flush=True)
@@ -119,10 +119,10 @@ class VolumeRestores:
                 with transfer_display() as show, suppress(orch.OrchError):
                     await self._cluster.operations.wait(operation.id, on_progress=show)
 
-    async def _restore_in_turn(
-        self, volumes: Sequence[LocalVolume], slots: asyncio.Semaphore, show: Callable[[orch.TransferProgress], None]
+    async def _restore_batch(
+        self, volumes: Sequence[LocalVolume], permits: asyncio.Semaphore, show: Callable[[orch.TransferProgress], None]
     ) -> None:
-        async with slots:
+        async with permits:
             for volume in volumes:
                 if volume.name not in self._restored:  # It may have come back with another volume of its group.
                     await self._restore(volume, show)
