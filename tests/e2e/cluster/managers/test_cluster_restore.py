@@ -139,7 +139,7 @@ def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox:
             assert killed.stderr is not None
             command = next(line for line in killed.stderr if "continue with" in line).partition("with: orch ")[2]
             wait_for(
-                lambda: "restor" in playground.orch("operation", "ls", "--all", node=2).stdout.lower(), "a restore"
+                lambda: "restore" in playground.orch("operation", "ls", "--all", node=2).stdout.lower(), "a restore"
             )
             killed.kill()
         output = playground.orch(*command.split(), limit_s=120).stdout
