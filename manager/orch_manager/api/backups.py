@@ -14,7 +14,7 @@ from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.volumes.backups import records
-from orch_manager.volumes.backups.operations import BackupOperations, warning_of
+from orch_manager.volumes.backups.saver import BackupSaver, warning_of
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.backups.target import TargetChanges
 from orch_manager.volumes.groups import VolumeGroup
@@ -69,11 +69,11 @@ class BackupApi:
     """Handles the API calls that list, run and check backups. It runs on the leader."""
 
     def __init__(
-        self, store: Store, steps: BackupSteps, operations: BackupOperations, runner: OperationRunner, clock: Clock
+        self, store: Store, steps: BackupSteps, saver: BackupSaver, runner: OperationRunner, clock: Clock
     ) -> None:
         self._store = store
         self._steps = steps
-        self.operations = operations
+        self.saver = saver
         self._runner = runner
         self._permits = FairPermits(defaults.BACKUP_COMMANDS)
         self.target = TargetChanges(store, steps, clock)
@@ -141,7 +141,7 @@ class BackupApi:
     async def _save(self, volumes: Sequence[str], outputs: _Outputs) -> None:
         async def save(group: VolumeGroup) -> None:
             with outputs.noting_errors():
-                await self.operations.save_group(group, outputs.report)
+                await self.saver.save_group(group, outputs.report)
 
         # The groups are saved concurrently, so that a slow one holds up no other. `save_group` applies the limits.
         tried: set[str] = set()
@@ -149,7 +149,7 @@ class BackupApi:
             for volume in volumes:
                 if volume not in tried:
                     with outputs.noting_errors():
-                        group = await self.operations.find_group(volume)
+                        group = await self.saver.find_group(volume)
                         tried.update(group.volumes)
                         tasks.create_task(save(group), name="backup")
         if not tried and (volumes or outputs.team):
@@ -158,12 +158,12 @@ class BackupApi:
         # is a member of a team.
         audience = _Outputs("", report_nothing) if outputs.team else outputs
         with audience.noting_errors():
-            await self.operations.save_state(audience.report)
+            await self.saver.save_state(audience.report)
 
     async def _check(self, repositories: Sequence[str], outputs: _Outputs) -> None:
         for repository in repositories:
             with outputs.noting_errors():
-                await self.operations.check(repository, outputs.report)
+                await self.saver.check(repository, outputs.report)
 
     async def _follow(
         self, what: str, record: Operation, work: Callable[[_Outputs], Awaitable[None]]

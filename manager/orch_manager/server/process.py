@@ -71,8 +71,8 @@ from orch_manager.store.store import Store
 from orch_manager.upgrade.checks import check_schema
 from orch_manager.upgrade.gate import UpgradeGate
 from orch_manager.upgrade.takeover import Takeover
-from orch_manager.volumes.backups.operations import BackupOperations
 from orch_manager.volumes.backups.runner import BackupRunner
+from orch_manager.volumes.backups.saver import BackupSaver
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.calls import VolumeCalls
 from orch_manager.volumes.inventory import VolumeInventory
@@ -217,10 +217,8 @@ class Manager:
         self.issuer = Issuer(self.store, self.metrics, self._clock, options.acme_directory)
         stacks = StackApi(self.store, calls, inventory, clock=self._clock, ids=self._ids)
         backup_steps = BackupSteps(self.store, broker, options.node_id)
-        backup_operations = BackupOperations(
-            self.store, backup_steps, calls, image_copies, cluster.backup, clock=self._clock
-        )
-        backup_runner = BackupRunner(self.store, backup_operations, self._clock)
+        backup_saver = BackupSaver(self.store, backup_steps, calls, image_copies, cluster.backup, clock=self._clock)
+        backup_runner = BackupRunner(self.store, backup_saver, self._clock)
         standbys = StandbyParts(self.registry, broker, calls, transfers.snapshot_locks, snapshots, image_copies)
         failovers = AutomaticFailovers(self.store, self.registry.leases, transfers.fail_over, self._clock)
         cluster.failover_troubles = lambda: failovers.troubles
@@ -269,7 +267,7 @@ class Manager:
             traffic=self.registry.traffic,
             issuer=self.issuer,
             autolock=self._autolock,
-            backups=BackupApi(self.store, backup_steps, backup_operations, transfers.runner, self._clock),
+            backups=BackupApi(self.store, backup_steps, backup_saver, transfers.runner, self._clock),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids, run_dir=options.run_dir)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)

@@ -13,7 +13,7 @@ from orch_manager.state import task_states
 from orch_manager.state.census import Census
 from orch_manager.state.volumes.backups import settings_of
 from orch_manager.state.volumes.copies import record_created, record_found, record_restored
-from orch_manager.volumes.backups import operations
+from orch_manager.volumes.backups import saver
 from orch_manager.volumes.backups.target import _set_pause
 from orch_manager.volumes.operations.planning import Plan, check_default_target
 from orch_model.labels import NAMESPACE_LABEL
@@ -211,7 +211,7 @@ async def test_an_image_is_saved_before_its_state_and_forgotten_after_it(harness
     await harness.protect()
     await asyncio.sleep(90)
     with (
-        patch.object(operations, "local_images", return_value={"old": "web"}) as needed,
+        patch.object(saver, "local_images", return_value={"old": "web"}) as needed,
         patch.object(ImageCopies, "bring", AsyncMock()),
         patch.object(defaults, "BACKUP_PRUNE_MS", 0),
     ):
@@ -273,7 +273,7 @@ async def test_a_damaged_or_deleted_backup_is_not_passed_over_in_silence(harness
 async def test_a_check_that_waits_for_a_backup_holds_up_no_other(harness: Harness) -> None:
     """A team or a node can make its backup last for hours."""
     await harness.protect()
-    work = harness.control.backups.operations
+    work = harness.control.backups.saver
     async with work._lock_repositories(lambda _: None, DATA), asyncio.timeout(60):
         waiting = asyncio.create_task(work.check(DATA, lambda _: None))
         await asyncio.sleep(1)
@@ -299,12 +299,12 @@ async def test_slow_backups_starve_no_others_and_end_only_when_stuck(harness: Ha
     """Other nodes get their turn, and the state does not wait for its images."""
     other = database("logs", volume="shop_logs", on="node1")
     await harness.protect(database(volume="shop_data", on="node2"), other)
-    harness.control.backups.operations._permits = asyncio.Semaphore(1)
+    harness.control.backups.saver._permits = asyncio.Semaphore(1)
     harness.endless = {DATA: 1, "images": 1}
     harness.calls.clear()
     with (
         patch.multiple(defaults, BACKUP_PERMIT_MS=10_000, BACKUP_STALL_MS=10_000),
-        patch.object(operations, "local_images", return_value={"large": "web"}),
+        patch.object(saver, "local_images", return_value={"large": "web"}),
         patch.object(ImageCopies, "bring", AsyncMock()),
     ):
         slow = asyncio.create_task(harness.run("shop_data"))

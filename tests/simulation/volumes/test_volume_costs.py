@@ -87,7 +87,7 @@ async def test_groups_are_not_searched_in_the_reserved_threads(harness: Harness)
     """All of a team's volumes can be due at once, and writes and failovers need those threads."""
     await harness.set_target()
     with patch.object(Store, "read_in_thread", side_effect=LookupError) as read, pytest.raises(LookupError):
-        await harness.control.backups.operations.find_group("shop_data")
+        await harness.control.backups.saver.find_group("shop_data")
     owner, _ = read.call_args.args
     assert owner
 

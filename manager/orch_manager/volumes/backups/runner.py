@@ -19,7 +19,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.schema import Kind
 from orch_manager.store.store import Store
 from orch_manager.volumes.backups import records, schedule
-from orch_manager.volumes.backups.operations import BackupOperations
+from orch_manager.volumes.backups.saver import BackupSaver
 from orch_manager.volumes.backups.steps import StepFailed
 from orch_model.backups.repositories import STATE, volume_of
 from orch_model.services.autoscale import was_autoscaled
@@ -59,9 +59,9 @@ class BackupRunner:
     The due times are stored in the `BackupRecord` objects, so a new leader continues the schedules.
     """
 
-    def __init__(self, store: Store, operations: BackupOperations, clock: Clock) -> None:
+    def __init__(self, store: Store, saver: BackupSaver, clock: Clock) -> None:
         self._store = store
-        self._operations = operations
+        self._saver = saver
         self._clock = clock
         self._tasks: set[asyncio.Task[None]] = set()
         #: The repositories whose scheduled backup is running, or is queued.
@@ -70,13 +70,13 @@ class BackupRunner:
 
     async def run(self) -> None:
         """Runs the schedules until it is cancelled. It is idle until the cluster has a backup target."""
-        self._operations.known_states = ()
+        self._saver.known_states = ()
         try:
             with closing(self._store.signal(BackupSettings)) as signal:
                 while settings_of(self._store) is None:
                     await signal.wait()
             # The previous leader may not have saved its last changes.
-            self._operations.state_changed_at_ms = self._clock.unix_ms()
+            self._saver.state_changed_at_ms = self._clock.unix_ms()
             async with TaskGroup() as group:
                 group.create_task(self._watch(), name="backup-changes")
                 await background.repeat("backups", self._step, self._wake, pause_s=_PAUSE_S)
@@ -90,7 +90,7 @@ class BackupRunner:
         with self._store.watch(*_WORTH_SAVING, BackupRecord) as watch:
             async for event in watch:
                 if not isinstance(event, Event) or is_worth_saving(event):
-                    self._operations.state_changed_at_ms = self._operations.state_changed_at_ms or self._clock.unix_ms()
+                    self._saver.state_changed_at_ms = self._saver.state_changed_at_ms or self._clock.unix_ms()
                     self._wake.set()
                 elif event.kind in (BackupRecord, VolumeCopy, Node):
                     self._wake.set()
@@ -114,7 +114,7 @@ class BackupRunner:
                 continue
             due_ms = record.due_at_unix_ms
             if record.id == STATE:
-                due_ms = schedule.state_due_ms(record, self._operations.state_changed_at_ms)
+                due_ms = schedule.state_due_ms(record, self._saver.state_changed_at_ms)
             if due_ms > now_ms:
                 wait_ms = min(wait_ms, due_ms - now_ms)
             elif not self._must_wait(record):
@@ -136,10 +136,10 @@ class BackupRunner:
         try:
             with suppress(StepFailed), CancellationGuard():  # The record has the time of the next attempt.
                 if volume := volume_of(repository):
-                    group = await self._operations.find_group(volume)
-                    await self._operations.save_group(group, report_nothing, only_if_due=True)
+                    group = await self._saver.find_group(volume)
+                    await self._saver.save_group(group, report_nothing, only_if_due=True)
                 else:
-                    await self._operations.save_state(report_nothing)
+                    await self._saver.save_state(report_nothing)
         except Exception as error:  # nothing is on record, so the backup is still due
             background.report_error("backups", error)
             await asyncio.sleep(defaults.BACKUP_RETRY_MS / 1000)

@@ -43,7 +43,7 @@ from orch_support import loggers
 _log = loggers.get("backups")
 
 
-class BackupOperations:
+class BackupSaver:
     """Runs backups and checks, one at a time for each repository. Its methods raise `OrchError`.
 
     Args:
