@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.volumes.copies import CURRENT, LOST, UNUSED, actual_state, copy_on, node_name, replica_names
+from orch_manager.state.volumes.copies import (
+    CURRENT,
+    LOST,
+    REPLACED,
+    UNUSED,
+    actual_state,
+    copy_on,
+    node_name,
+    replica_names,
+)
 from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
@@ -30,7 +39,8 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     volume.state = actual_state(reader, node_id, volume)
     backups = reader.get(BackupRecord, repository_of(volume.name))
     is_owned = backups is not None and backups.last.team == owner_by_name(reader, Volume, volume.name)
-    volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_owned else 0
+    is_backed_up = is_owned and volume.state not in REPLACED  # Backups are taken of the current copy.
+    volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_backed_up else 0
     volume.standby_ms = policies_of(reader, volume.name).standby_ms if volume.state in (CURRENT, LOST) else 0
     volume.is_leased = copy.is_leased and copy.state == CURRENT
     if copy.is_subvolume and (node := reader.get(Node, node_id)) and node.description.pool_failure:

@@ -192,6 +192,17 @@ async def test_a_backup_outlasts_its_client_but_not_its_copy(harness: Harness) -
 
 
 @with_target
+async def test_a_replaced_copy_is_not_listed_as_backed_up(harness: Harness) -> None:
+    """The backups are of the current copy, so they do not make it safe to remove a diverged one."""
+    await harness.protect()
+    await harness.cluster.store.update(
+        lambda each: record_restored(each, "shop_data", "node1", replaces=["node2"]), reason="test"
+    )
+    copies = await client(harness.cluster).volumes.recorded()
+    assert {each.node_id: bool(each.last_backup_unix_ms) for each in copies} == {"node1": True, "node2": False}
+
+
+@with_target
 async def test_damage_stops_the_retention_until_a_check_finds_none(harness: Harness) -> None:
     """A repository that has vanished is damaged too."""
     await harness.protect()
