@@ -35,7 +35,7 @@ _ASYNCHRONOUS: Final = (
 )
 _PRICE: Final = (
     "{} will be on btrfs. In a loopback image, which a node uses unless it was given a btrfs file system, "
-    "a database keeps only 35 to 50 % of its peak commit rate"
+    "a database keeps only 35 to 60 % of its peak commit rate"
 )
 _LEASE: Final = (
     "with failover, the tasks that mount {} stop answering when their node has not reached "

@@ -139,7 +139,7 @@ def with_harness(scenario: Callable[[Harness], Awaitable[None]]) -> Callable[[],
 async def test_a_copy_follows_its_policy_in_both_directions(harness: Harness) -> None:
     """The deploy says so first. A rollback and the removal of the stack convert nothing."""
     first, second, third = await harness.deploy(shop(data=STANDBY))
-    assert ("asynchronous" in first, "35 to 50 %" in second, "tasks are stopped" in third) == (True, True, True)
+    assert ("asynchronous" in first, "35 to 60 %" in second, "tasks are stopped" in third) == (True, True, True)
     assert harness.copy().is_subvolume
     task_id = harness.task_id()
     assert not await harness.deploy(shop(data=STANDBY))
