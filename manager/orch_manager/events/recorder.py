@@ -213,6 +213,8 @@ class EventRecorder:
         try:
             await self.flush()
             await self.use(lambda database: database.save(self._clock.unix_ms()))
+        except Unavailable as error:  # The disk has failed, for example.
+            _log.warning("events.save_failed", reason=error)
         except Exception as error:  # the manager works without its events
             _log.exception("events.save_failed", error)
 

@@ -48,7 +48,8 @@ def test_a_failed_disk_needs_no_command(tmp_path: Path, busybox: str, fault: str
             assert f"the btrfs pool {host.state_dir}/volumes/.pool" in result.stdout + result.stderr
         assert playground.info().nodes_by_state["unhealthy"] == 1
         assert not any("node.down" in node.log_file.read_text() for node in playground.nodes)
-        assert "Traceback" not in host.log_file.read_text()
+        # The manager shares this log, and may die in any way on such a disk. orchd must log no traceback.
+        assert "/orch_agent/" not in host.log_file.read_text()
 
 
 @pytest.mark.long

@@ -91,7 +91,8 @@ def test_a_restore_outlives_its_client(cluster: Playground, tmp_path: Path, endi
     assert files(cluster) == before
     busy, log = before[0].parents[1] / "tmp/busy", tmp_path / "log"
     busy.touch()
-    command = [str(ORCH), "--host", f"unix://{cluster.node.manager_socket}", "volume", "restore", "--yes", "shop_data"]
+    command = ["env", "--default-signal=INT", str(ORCH)]  # A script's background jobs ignore SIGINT.
+    command += ["--host", f"unix://{cluster.node.manager_socket}", "volume", "restore", "--yes", "shop_data"]
     with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as client:
         try:
             wait_for(lambda: "Stopping" in log.read_text(), "the restore to stop the database", 60)
