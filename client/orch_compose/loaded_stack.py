@@ -15,6 +15,23 @@ from orch_model.builds.spec import Build
 from orch_proto.specs_pb2 import StackSpec
 
 
+class RelativeMount(NamedTuple):
+    """A mount whose source is written relative to the stack file, such as ``./nginx.conf``. See decision 124.
+
+    The loader reads no such source, so the service's spec has a bind mount of `path`. A deploy replaces that mount.
+    """
+
+    #: The service's full name, such as ``shop_web``.
+    service: str
+    #: The path in the container.
+    target: str
+    #: The absolute path of the source on the client.
+    path: str
+    read_only: bool
+    #: The file and line of the mount.
+    mark: Mark
+
+
 class LoadedStack(NamedTuple):
     """The result of loading a stack's files: the specs to deploy, the images to build first, and any warnings."""
 
@@ -33,3 +50,7 @@ class LoadedStack(NamedTuple):
     #: The file and line where each route is defined, by route name such as ``shop.example.com/api``. The client uses
     #: them to locate the managers' errors about a route.
     route_marks: Mapping[str, Mark] = {}
+    #: The project directory, against which relative paths were resolved.
+    directory: str = ""
+    #: The mounts of files and directories on the client, which the nodes may not be able to see.
+    relative_mounts: tuple[RelativeMount, ...] = ()

@@ -197,6 +197,8 @@ def build_stack(
         model.name_source,
         model.inactive_services,
         route_marks=project.route_marks,
+        directory=model.directory,
+        relative_mounts=tuple(project.relative_mounts),
     )
 
 

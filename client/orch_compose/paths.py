@@ -45,7 +45,8 @@ def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
 
 
 def _with_text(node: ScalarNode, text: str) -> ScalarNode:
-    return replace(node, value=text, text=text)
+    was_relative = node.was_relative or not node.text.startswith(("/", "~"))
+    return replace(node, value=text, text=text, was_relative=was_relative)
 
 
 def _join(directory: str, path: str) -> str:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from orch_compose.loaded_stack import RelativeMount
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Report
@@ -92,6 +93,7 @@ class Project:
     routes: dict[str, str] = field(default_factory=dict)
     #: The file and line where each route is defined, by route name. See `LoadedStack.route_marks`.
     route_marks: dict[str, Mark] = field(default_factory=dict)
+    relative_mounts: list[RelativeMount] = field(default_factory=list)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
     #: Whether the stack is only being validated, in which case secrets and configs need not be available.

@@ -426,6 +426,7 @@ class ObjectChange(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
     REMARK_FIELD_NUMBER: _builtins.int
+    COMPOSE_DIFFERENCES_FIELD_NUMBER: _builtins.int
     change: Global___ChangeKind.ValueType
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
@@ -434,6 +435,12 @@ class ObjectChange(_message.Message):
     """A note for the user on when or how the change takes effect, if that is not obvious."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldChange]: ...
+    @_builtins.property
+    def compose_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a service: the ways in which it behaves differently than under Docker Compose, each as a full sentence. A plan
+        shows them for every service, and a deploy only for the services that it creates or changes.
+        """
+
     def __init__(
         self,
         *,
@@ -443,10 +450,11 @@ class ObjectChange(_message.Message):
         name: _builtins.str = ...,
         fields: _abc.Iterable[Global___FieldChange] | None = ...,
         remark: _builtins.str = ...,
+        compose_differences: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "fields", b"fields", "id", b"id", "kind", b"kind", "name", b"name", "remark", b"remark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "compose_differences", b"compose_differences", "fields", b"fields", "id", b"id", "kind", b"kind", "name", b"name", "remark", b"remark"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,6 +51,12 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
     return lines
 
 
+def compose_difference_lines(changes: Iterable[ObjectChange]) -> list[str]:
+    """Lists the ways in which the services of these changes behave differently than under Docker Compose."""
+    lines = [f"  {change.name}: {text}" for change in changes for text in change.compose_differences]
+    return ["Differences from Docker Compose:", *lines] if lines else []
+
+
 def _effect(change: ObjectChange) -> str:
     if any(field.path == "update" for field in change.fields):
         return "resuming its paused update"
@@ -110,6 +116,7 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
             lines.append(f"    the update stops at its canary; {next_steps(placement.service_name)}")
         if placement.stop_first_reason:
             lines.append(f"    no room for start-first, so old tasks stop first: {placement.stop_first_reason}")
+    lines += compose_difference_lines(response.changes)
     for title, is_new in (("Would grant:", True), ("Already granted:", False)):
         if listed := grant_lines(grant for grant in response.grants if grant.is_new == is_new):
             lines += [title, *listed]

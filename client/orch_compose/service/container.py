@@ -48,7 +48,7 @@ _UNLIMITED: Final = -1
 _ENV_NAME = re.compile(r"[^=\0]+")
 
 
-def read_container(service: MappingView, image: str, project: Project) -> ContainerSpec:
+def read_container(service: MappingView, key: str, image: str, project: Project) -> ContainerSpec:
     """Builds the container spec from a service's attributes in the stack file. Errors are added to the report."""
     stop_grace_ms = service.duration_ms("stop_grace_period")
     spec = ContainerSpec(
@@ -66,7 +66,7 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
         read_only_root=service.boolean("read_only") or False,
         init=service.boolean("init") or False,
         stop_signal=_stop_signal(service),
-        mounts=read_mounts(service, project),
+        mounts=read_mounts(service, key, project),
         secrets=read_secret_references(service, project),
         configs=read_config_references(service, project),
         hosts=read_hosts(service),

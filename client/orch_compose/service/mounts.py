@@ -5,8 +5,10 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Mapping
 
+from orch_compose.loaded_stack import RelativeMount
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
+from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
 from orch_model.services.container_settings import SECRETS_DIRECTORY, TMPFS_FLAGS, TMPFS_VALUES, tmpfs_option
 from orch_model.volumes.drivers import VOLUME_NAME
@@ -30,13 +32,14 @@ from orch_support.text import did_you_mean
 from orch_support.units import parse_size_bytes
 
 
-def read_mounts(service: MappingView, project: Project) -> list[Mount]:
+def read_mounts(service: MappingView, key: str, project: Project) -> list[Mount]:
     """Parses a service's ``volumes`` and ``tmpfs`` into mounts. Of mounts with the same target, only one is kept.
 
-    A duplicate target causes a warning.
+    A duplicate target causes a warning. Bind mounts with a relative source are also added to `Project.relative_mounts`.
     """
     mounts: list[Mount] = []
     seen: dict[str, str] = {}
+    written: dict[str, Node] = {}
     for node, path in service.items("volumes"):
         if isinstance(node, ScalarNode):
             mount = _read_short_syntax(node, path, project)
@@ -44,12 +47,29 @@ def read_mounts(service: MappingView, project: Project) -> list[Mount]:
             mount = _read_long_syntax(MappingView(node, path, project.report), project)
         if mount is not None:
             _add(mounts, mount, node, path, seen=seen, project=project)
+            written[mount.target] = node
+    for mount in mounts:
+        node = written[mount.target]
+        if mount.type == MOUNT_TYPE_BIND and _has_relative_source(node):
+            name = f"{project.stack}_{key}"
+            project.relative_mounts.append(RelativeMount(name, mount.target, mount.source, mount.read_only, node.mark))
     for node, path in service.items("tmpfs"):
         if isinstance(node, ScalarNode) and node.text:
             mount = _tmpfs(node, path, project)
             if mount is not None:
                 _add(mounts, mount, node, path, seen=seen, project=project)
     return mounts
+
+
+def _has_relative_source(entry: Node) -> bool:
+    """Returns whether an entry of ``volumes``, in the short or the long syntax, was written with a relative path."""
+    if isinstance(entry, ScalarNode):
+        return entry.was_relative or entry.text.startswith(".")
+    view = MappingView(entry, "", Report())
+    source = view.scalar("source")
+    if source is None or view.text("type") != "bind":
+        return False
+    return source.was_relative or not source.text.startswith(("/", "~"))
 
 
 def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict[str, str], project: Project) -> None:

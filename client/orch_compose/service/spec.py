@@ -62,7 +62,7 @@ def read_service(
     deploy = view.view("deploy")
     extension = view.view("x-orch")
     build, image = _image(key, view, root, project)
-    container = read_container(view, image, project)
+    container = read_container(view, key, image, project)
     aliases = [*view.unique_strings("container_name"), *relations.aliases.get(key, ())]
     task = TaskSpec(
         container=container,

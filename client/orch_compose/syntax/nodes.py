@@ -32,6 +32,8 @@ class ScalarNode:
     tag: str = ""
     #: The variables of the included project that the value comes from, or None for a value of the main project.
     scope: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
+    #: Whether the value had a relative path, which was made absolute because it is in an included or extended file.
+    was_relative: bool = field(default=False, compare=False)
 
 
 @dataclass(slots=True)

@@ -29,7 +29,7 @@ from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
 from orch_cli.output.network_problems import BlockedTrafficWarnings
 from orch_cli.output.objects import add_json_option, print_json
-from orch_cli.output.plan import change_lines, format_plan, grant_lines
+from orch_cli.output.plan import change_lines, compose_difference_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
 from orch_cli.output.units import format_elapsed
@@ -240,6 +240,8 @@ async def _follow(
     name = deployment.name
     warn(*deployment.warnings)
     print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
+    for line in compose_difference_lines(each for each in deployment.changes if each.change != CHANGE_KIND_NONE):
+        print(line, flush=True)
     if granted := grant_lines(grant for grant in deployment.grants if grant.is_new):
         print("Granted:", *granted, sep="\n", flush=True)
     if arguments.detach:
