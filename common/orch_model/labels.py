@@ -12,6 +12,8 @@ SUPERSEDED_LABEL: Final = "orch.superseded-by"
 PRUNED_LABEL: Final = "orch.pruned"
 #: The value of `PRUNED_LABEL` for an object that a deploy has pruned, and that is kept for the stack's history.
 KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
+#: Marks a secret that holds a shipped file. The value is the file's path in the project, such as ``./nginx.conf``.
+SHIPPED_LABEL: Final = "orch.shipped-from"
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 

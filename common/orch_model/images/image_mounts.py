@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orch_model.images.shipped import is_shipped
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_IMAGE, Mount
 
@@ -13,7 +14,9 @@ def image_mounts(container: ContainerSpec) -> list[Mount]:
 
 def mounted_image(container: ContainerSpec, mount: Mount) -> ContainerSpec:
     """Wraps a mounted image in a container spec, so that it is resolved and pulled like a container's image."""
-    return ContainerSpec(image=mount.source, image_digest=mount.image.digest, pull_policy=container.pull_policy)
+    # Shipped content is in no registry, and must reach a node whatever the service's own policy is.
+    pull_policy = "" if is_shipped(mount) else container.pull_policy
+    return ContainerSpec(image=mount.source, image_digest=mount.image.digest, pull_policy=pull_policy)
 
 
 def all_images(container: ContainerSpec) -> list[ContainerSpec]:

@@ -13,6 +13,9 @@ SECRET_NAME_LENGTH: Final = _group.add("length of a secret or config name", 64, 
 STACK_NAME_LENGTH: Final = _group.add("length of a stack name", 63, "count", "limit", "a DNS label")
 SECRET_BYTES: Final = _group.add("secret", 500 * KIB, "bytes", "limit", "as in Swarm")
 CONFIG_BYTES: Final = _group.add("config", 1000 * KIB, "bytes", "limit", "as in Swarm")
+SHIPPED_BYTES: Final = _group.add(
+    "shipped file or directory", 256 * MIB, "bytes", "limit", "each change uploads all of it, and every node stores it"
+)
 TEMPLATE_INSERTED_BYTES: Final = _group.add(
     "text that templates insert", 2 * MIB, "bytes", "limit", "per service, secret or config; it is held in memory"
 )
