@@ -50,6 +50,7 @@ async def apply_request(
         source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
         prune=prune,
         inactive_services=stack.inactive_services,
+        may_finish=stack.may_finish,
         resolve_image=resolve_image,
         request_id=os.urandom(16).hex(),
     )

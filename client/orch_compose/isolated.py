@@ -18,6 +18,7 @@ from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.report import Cause, ComposeError, Problem, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.ingress.syntax import route_name
+from orch_model.services.default_restart import let_finish
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND
 
@@ -51,6 +52,14 @@ def _with_route_ports(spec: StackSpec, stored: StackSpec) -> StackSpec:
         for route in service.endpoint.routes:
             route.port = route.port or ports.get(route_name(route), 0)
     return spec
+
+
+def _choose_restart_conditions(loaded: LoadedStack, stored: StackSpec) -> None:
+    """Sets the restart conditions that a deploy would choose, so that the specs can be compared with `stored`."""
+    current = {service.annotations.name: service for service in stored.services}
+    for service in loaded.spec.services:
+        if service.annotations.name in loaded.may_finish:
+            let_finish(service, current.get(service.annotations.name))
 
 
 def load_isolated(text: str, stored: StackSpec) -> LoadedStack:
@@ -104,6 +113,7 @@ def _load(text: str, stored: StackSpec) -> LoadedStack:
         for secret in loaded.spec.secrets:
             report.problems += missing.get(secret.annotations.name, ())
         _check_services(root, loaded.spec)
+        _choose_restart_conditions(loaded, stored)
         for warning in loaded.warnings:
             # This is an error here, because the resulting empty string could overwrite a password.
             if warning.cause == Cause.UNSET_VARIABLE:

@@ -50,6 +50,9 @@ class LoadedStack(NamedTuple):
     #: The file and line where each route is defined, by route name such as ``shop.example.com/api``. The client uses
     #: them to locate the managers' errors about a route.
     route_marks: Mapping[str, Mark] = {}
+    #: The full names of the services that have no ``restart``, ``deploy``, route or published port. A deploy lets them
+    #: finish when they exit with code 0.
+    may_finish: tuple[str, ...] = ()
     #: The project directory, against which relative paths were resolved.
     directory: str = ""
     #: The mounts of files and directories on the client, which the nodes may not be able to see.

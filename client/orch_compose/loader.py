@@ -30,6 +30,7 @@ from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
 from orch_compose.syntax.report import ComposeError, Origin, Problem, Report
 from orch_compose.syntax.view import MappingView
+from orch_model.services.default_restart import has_route_or_port
 from orch_model.templates.placeholders import has_placeholder
 from orch_model.volumes.protection import has_policy
 from orch_proto.specs_pb2 import StackSpec
@@ -164,10 +165,13 @@ def build_stack(
     configs = projects.read_configs(root, project)
     spec = StackSpec(name=model.name, configs=configs)
     builds = []
+    may_finish = []
     relations = read_relations(root)
     for key, view in sorted(root.named("services"), key=lambda pair: pair[0]):
         service, build = read_service(key, view, root, project, relations)
         spec.services.append(service)
+        if not (service.task.HasField("restart") or view.has("deploy") or has_route_or_port(service)):
+            may_finish.append(service.annotations.name)
         if build is not None:
             builds.append(build)
     join_pods(root, model.name, spec.services)
@@ -197,6 +201,7 @@ def build_stack(
         model.name_source,
         model.inactive_services,
         route_marks=project.route_marks,
+        may_finish=tuple(may_finish),
         directory=model.directory,
         relative_mounts=tuple(project.relative_mounts),
     )

@@ -192,6 +192,7 @@ class ApplyStackRequest(_message.Message):
     ROLLBACK_FIELD_NUMBER: _builtins.int
     IF_ABSENT_FIELD_NUMBER: _builtins.int
     INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
+    MAY_FINISH_FIELD_NUMBER: _builtins.int
     LOGINS_FIELD_NUMBER: _builtins.int
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
@@ -233,6 +234,12 @@ class ApplyStackRequest(_message.Message):
         """
 
     @_builtins.property
+    def may_finish(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services that have no `restart`, `deploy`, route or published port in the stack file. The leader
+        chooses their restart condition.
+        """
+
+    @_builtins.property
     def logins(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.RegistryLogin]:
         """Registry logins, which are stored for the stack if the request succeeds. They are not part of its releases, and a
         plan does not compare them.
@@ -253,13 +260,14 @@ class ApplyStackRequest(_message.Message):
         rollback: Global___StackRollback | None = ...,
         if_absent: _builtins.bool = ...,
         inactive_services: _abc.Iterable[_builtins.str] | None = ...,
+        may_finish: _abc.Iterable[_builtins.str] | None = ...,
         logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
         atomic_timeout_ms: _builtins.int = ...,
         force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -242,7 +242,7 @@ class TaskController:
         self.is_cleaned_up = True
 
     async def _run_life_cycle(self) -> None:
-        if self.task.HasField("job_iteration") and self.task.id in self._context.finished_jobs:
+        if _must_not_repeat(self.task) and self.task.id in self._context.finished_jobs:
             self._finish(types.TASK_STATE_COMPLETE, "finished before the node restarted")
             return
         if self._existing is None:
@@ -555,10 +555,16 @@ class TaskController:
         self.is_cleaned_up = True
 
     async def _delete_container(self) -> None:
-        if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
+        if _must_not_repeat(self.task) and self.status.state == types.TASK_STATE_COMPLETE:
             await asyncio.to_thread(self._context.finished_jobs.add, self.task.id)
         while not self._is_written:
             # Until the status is saved, the container is the only record of how the task ended, so keep the container.
             await asyncio.sleep(RECORD_RETRY_S)
             self._is_written = self._context.records.try_write_status(self.task.id, self.status)
         await delete_container(self._context.runtime, self.task)
+
+
+def _must_not_repeat(task: objects.Task) -> bool:
+    """Returns whether a task is done once it has completed, although it would run again if a reboot lost that fact."""
+    may_finish = task.spec.restart.condition == types.RESTART_CONDITION_ON_FAILURE and not is_standalone(task)
+    return may_finish or task.HasField("job_iteration")

@@ -1,4 +1,4 @@
-"""Records on disk which job tasks have completed.
+"""Records on disk which tasks of jobs and one-shot services have completed.
 
 Task records do not survive a reboot. Without this module, a job that completed while no manager was reachable would be
 reported as lost after a reboot and run again.

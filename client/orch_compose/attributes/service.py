@@ -286,7 +286,8 @@ SERVICE: Final[Table] = {
     "pull_refresh_after": warn("images are resolved only during a deploy"),
     "read_only": supported(),
     "restart": supported(
-        note="no, always, unless-stopped (same as always), on-failure[:n]; deploy.restart_policy takes precedence"
+        note="no, always, unless-stopped (same as always), on-failure[:n]; deploy.restart_policy takes precedence; "
+        "the default is on-failure without deploy, routes and ports, and otherwise always"
     ),
     "runtime": warn("orch always uses its own runtime"),
     "scale": supported(note="same as deploy.replicas; conflicting values are an error"),

@@ -45,7 +45,7 @@ from orch_proto.control_pb2 import EVENT_LEVEL_CHANGE as CHANGE
 from orch_proto.control_pb2 import EVENT_LEVEL_DETAIL as DETAIL
 from orch_proto.control_pb2 import EVENT_LEVEL_FAILURE as FAILURE
 from orch_proto.control_pb2 import EVENT_LEVEL_WARNING as WARNING
-from orch_proto.control_pb2 import ClusterEvent, EventLevel
+from orch_proto.control_pb2 import ClusterEvent, EventLevel, TaskCounts
 from orch_proto.objects_pb2 import Node, Refusal, Service, Stack, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_support.text import counted
@@ -304,7 +304,6 @@ def _state(snapshot: Snapshot, task: Task) -> str:
 
 
 def _service_state(snapshot: Snapshot, service: Service) -> str:
-    counts = count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down)
     if is_leaving(service):
         return (
             "is being removed"
@@ -322,9 +321,15 @@ def _service_state(snapshot: Snapshot, service: Service) -> str:
     if is_job(service):
         done = count_slots(service, snapshot.tasks_by_service[service.id])[SlotState.COMPLETED]
         return f"has completed {done} of {counted(desired_tasks(service) or 0, 'task')}"
-    replicas = counted(desired_tasks(service) or 0, "replica")
+    return _replica_state(service, count_tasks(service, snapshot.tasks_by_service[service.id], snapshot.down))
+
+
+def _replica_state(service: Service, counts: TaskCounts) -> str:
+    desired = desired_tasks(service) or 0
+    if 0 < desired <= counts.completed:
+        return "has finished with exit code 0"
     completed = f", and {counts.completed} completed" if counts.completed else ""
-    return f"has {counts.running} of {replicas} running{completed}"
+    return f"has {counts.running} of {counted(desired, 'replica')} running{completed}"
 
 
 def _dormant_state(service: Service) -> str:

@@ -31,6 +31,7 @@ from orch_manager.releases.service_phases import retry_if_unwell
 from orch_manager.stacks import pruning
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
+from orch_manager.stacks.finished_services import note_exit_differences
 from orch_manager.stacks.history import push_release
 from orch_manager.stacks.images import Pin, ResolvedImages, apply_pins, pins_of
 from orch_manager.stacks.kept_secrets import older_secret_warnings
@@ -50,6 +51,7 @@ from orch_manager.store.transaction import PendingState
 from orch_model.limits import stack_size_problems
 from orch_model.rollback_targets import last_successful
 from orch_model.services import effects
+from orch_model.services.default_restart import let_finish
 from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
@@ -149,6 +151,7 @@ class DeploymentPlanner:
             changes = [(write.spec, write.current) for write in writes]
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
         self._deploy_services(writes)
+        note_exit_differences(self._result, writes, self._request.may_finish)
         self._handle_undeclared()
         check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
         self._write_stack()
@@ -341,6 +344,8 @@ class DeploymentPlanner:
                 earlier = f"release {self._restored.number} had {_count(desired)}"
                 self._result.warnings.append(f"service {name} stays scaled to {_count(spec)}; {earlier}")
         else:
+            if name in self._request.may_finish:
+                let_finish(spec, current.spec if current else None)
             apply_pins(self._pins_for(current), spec.task)
             set_route_ports(spec, current, self._pins, self._what)
         if current is not None:

@@ -221,7 +221,8 @@ const Row = memo(({ service, level, isFirst, layout, used, requests, errors }) =
   const current = currentTasks(service);
   const places = new Set(current.filter(isRunning).map((task) => nodeName(task.node)));
   const where = places.size > 8 ? plural(places.size, "node") : [...places].join(", ") || "no node";
-  const summary = `${service.running} of ${service.desired} running, on ${where}`;
+  const running = `${service.running} of ${service.desired} running, on ${where}`;
+  const summary = service.completed === null ? running : `${service.completed} of ${service.desired} completed`;
   return html`<li class="row ${level} ${isFirst ? "first" : ""}">
     <${StackCell} stack=${isFirst ? service.stack : null} />
     <a class="name" href=${link("services", service.name)} title=${service.name}>${shortName(service)}</a>
