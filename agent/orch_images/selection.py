@@ -30,7 +30,8 @@ def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool 
     named = store.resolve(name)
     accepted = accepted_platforms(platform)
     indexes = list(_indexes(store, name, named))
-    if not indexes and is_accepted(named.config, accepted):
+    # Shipped files are labelled with the platform of the node that received them, but suit every platform.
+    if not indexes and (is_accepted(named.config, accepted) or store.shipped_for(named)):
         return named
     best_of_each = [_first_present(store, index, accepted, best_only=best_only) for index in indexes]
     found = [image for image in best_of_each if image]

@@ -98,7 +98,7 @@ class ImageStore:
         for directory in directories:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         (root / "empty").chmod(0o755)
-        self.layers = LayerStore(root / "layers", self._staging, durable=durable, repack=bool(scope.team))
+        self.layers = LayerStore(root / "layers", self._staging, durable=durable, is_for_team=bool(scope.team))
         self.steps = StepCache(root / "cache")
         if sweep:
             self.collect_garbage()
@@ -158,6 +158,10 @@ class ImageStore:
         self._require_layers(chain_ids)
         trees = tuple(str(self.layers.tree(chain_id)) for chain_id in reversed(chain_ids))
         return trees or (str(self.root / "empty"),)
+
+    def shipped_for(self, image: ImageInfo) -> str:
+        """Returns the name of the stack whose shipped content an image has, or "" if it has none."""
+        return self.layers.shipped_for(image.chain_ids[0]) if image.chain_ids else ""
 
     def document(self, image: ImageInfo) -> ConfigDocument:
         """Returns the image's whole config document, with its history."""

@@ -201,4 +201,4 @@ def _check_services(root: MappingView, spec: StackSpec) -> None:
             if mount.type == MOUNT_TYPE_BIND and not mount.source.startswith("/"):
                 what = f"the path {mount.source} is relative"
                 why = "a file in the web UI is in no directory"
-                view.error("volumes", what, why, "write the absolute path on the node")
+                view.error("volumes", what, why, f"write the absolute path on the node, {_USE_THE_COMMAND}")

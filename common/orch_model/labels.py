@@ -24,3 +24,8 @@ def is_obsolete(item: Secret | Config) -> bool:
     The manager garbage-collects such an object once nothing needs it.
     """
     return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
+
+
+def is_shipped_file(item: Secret | Config) -> bool:
+    """Returns whether a deploy has made a secret from a file that the stack mounts by a relative path."""
+    return SHIPPED_LABEL in item.spec.annotations.labels

@@ -17,6 +17,8 @@ from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.store import ImageStore
 from orch_model.images.platforms import ImagePlatform, can_run
+from orch_model.images.shipped import PRIVATE_IMAGE
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.templates.placeholders import container_key
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
@@ -125,8 +127,15 @@ class TaskImages:
         kept = self._containers.records.get(container_key(task))
         return kept.image_id if kept else ""
 
-    def use(self, image: ImageInfo) -> tuple[str, ...]:
-        """Marks an image as used in the store, and returns the directories of its layers, topmost first."""
+    def use(self, image: ImageInfo, task: objects.Task) -> tuple[str, ...]:
+        """Marks an image as used by a task, and returns the directories of its layers, topmost first.
+
+        Raises:
+            TaskFailure: a layer is missing, or the task is a team's and the image has another stack's shipped content.
+        """
+        # The managers let a team label a service only with one of the team's own stacks.
+        if task.team and self.store.shipped_for(image) not in ("", task.service_labels.get(NAMESPACE_LABEL)):
+            raise TaskFailure(PRIVATE_IMAGE, types.FAILURE_REASON_IMAGE)
         self.store.mark_used(image.id)
         try:
             return self.store.lower_dirs(image)

@@ -72,7 +72,7 @@ class TaskMounter:
             image_task = objects.Task(id=task.id, stack_id=task.stack_id)
             image_task.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
             image = await self._images.ensure(image_task, self._policy.check)
-            layers = await asyncio.to_thread(self._images.use, image)
+            layers = await asyncio.to_thread(self._images.use, image, task)
             try:
                 mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
                 if mount.image.subpath:
@@ -85,7 +85,7 @@ class TaskMounter:
         if not any(map(file_system_of, task.spec.container.mounts)):
             return {}
         await asyncio.to_thread(self._policy.check, task)
-        layers = await asyncio.to_thread(self._images.use, image)
+        layers = await asyncio.to_thread(self._images.use, image, task)
         try:
             cgroups = await self._runtime.helper_cgroups(self._policy.quota_group(task))
         except (LinkRefused, LinkLost) as error:

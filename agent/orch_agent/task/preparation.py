@@ -194,7 +194,7 @@ class TaskPreparer:
         self, task: objects.Task, image: ImageInfo, dependencies: TaskDependencies, mounted: dict[str, Path]
     ) -> _Files:
         sources = self._policy.check(task)
-        lower = self._images.use(image)
+        lower = self._images.use(image, task)
         binds = files.write_task_files(
             self._records.directory(task.id),
             task,

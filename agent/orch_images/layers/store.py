@@ -18,7 +18,7 @@ from pathlib import Path
 
 from orch_images import digests, files
 from orch_images.digests import ByteSource, HashingReader
-from orch_images.errors import ArchiveRefused, DigestMismatch, StoreCorrupt
+from orch_images.errors import ArchiveRefused, DigestMismatch, NotPermitted, StoreCorrupt
 from orch_images.layers.pack import write_layer
 from orch_images.layers.tar_record import TarRecorder, is_recorded, write_recorded
 from orch_images.layers.unpack import Extractor
@@ -27,6 +27,7 @@ from orch_images.remembered_digests import RememberedDigests
 from orch_images.tar.compression import open_decompressed
 from orch_images.tar.read_ahead import ReadAhead
 from orch_images.tar.reader import TarStream
+from orch_model.images.shipped import PRIVATE_IMAGE, SHIPPED_DIRECTORY
 from orch_support.loggers import report_damage
 from orch_support.state_files import sync_directory, write_file
 
@@ -57,17 +58,17 @@ class Layer:
 class LayerStore:
     """The unpacked layers under one directory. Callers must hold the ingest lock while adding layers."""
 
-    def __init__(self, root: Path, staging: Path, *, durable: bool, repack: bool = False) -> None:
+    def __init__(self, root: Path, staging: Path, *, durable: bool, is_for_team: bool = False) -> None:
         """Opens the layer store in `root`.
 
         `staging` is the directory for unfinished layers. It must be on the same file system, and the caller is
         responsible for clearing it. With `durable`, layers are synced to disk.
 
-        With `repack`, built and imported layers are packed and then unpacked again. This discards anything that the
-        digest does not cover (sockets, the root's mode, files named like whiteouts), which matters because layers with
-        the same digest are shared between users.
+        With `is_for_team`, shipped content cannot be read, and built and imported layers are packed and then unpacked
+        again. Repacking discards anything that the digest does not cover (sockets, the root's mode, files named like
+        whiteouts), which matters because layers with the same digest are shared between users.
         """
-        self._repack = repack
+        self._is_for_team = is_for_team
         self._root = root
         self._staging = staging
         self._durable = durable
@@ -79,8 +80,22 @@ class LayerStore:
         return directory
 
     def tree(self, chain_id: str) -> Path:
-        """Returns the directory that holds the layer's files, for use as an overlay's lower directory."""
+        """Returns the directory that holds the layer's files, for use as an overlay's lower directory.
+
+        Raises:
+            NotPermitted: the store was opened for a team's job, such as a build, and the layer holds shipped content.
+        """
+        if self._is_for_team and self.shipped_for(chain_id):
+            raise NotPermitted(PRIVATE_IMAGE)
         return self._directory(chain_id) / _TREE
+
+    def shipped_for(self, chain_id: str) -> str:
+        """Returns the name of the stack whose shipped content a layer holds, or "" for any other layer."""
+        directory = self._directory(chain_id) / _TREE / SHIPPED_DIRECTORY
+        if directory.is_symlink() or not directory.is_dir():
+            return ""
+        with os.scandir(directory) as entries:
+            return next((entry.name for entry in entries), "")
 
     def get(self, chain_id: str) -> Layer | None:
         """Returns a layer by chain ID, or None if it is missing or its metadata is damaged.
@@ -204,7 +219,7 @@ class LayerStore:
             packed = hashlib.sha256()
             write_layer(str(tree), packed.update)
             diff_id = f"sha256:{packed.hexdigest()}"
-            if self._repack:
+            if self._is_for_team:
                 return self._repacked(tree, diff_id, diff_id, ())
             if present := self.get(diff_id):
                 return present
@@ -227,7 +242,7 @@ class LayerStore:
             syncing.result()
         diff_id = f"sha256:{digest.hexdigest()}"
         chain_id = digests.of_bytes(f"{parent_chain} {diff_id}".encode()) if parent_chain else diff_id
-        present = self._repacked(tree, diff_id, chain_id, parents) if self._repack else self.get(chain_id)
+        present = self._repacked(tree, diff_id, chain_id, parents) if self._is_for_team else self.get(chain_id)
         if present:
             files.remove_tree(tree)
             return present

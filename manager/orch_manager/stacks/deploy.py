@@ -624,6 +624,8 @@ class DeploymentPlanner:
         prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
         if self._request.prune:
             self._parts.prune(kept)
+        else:
+            self._parts.prune_shipped_files(kept)
 
 
 def _count(spec: ServiceSpec) -> int:

@@ -11,6 +11,7 @@ from orch_manager.releases.kept_access_rules import keep_access_rules
 from orch_manager.stacks.snapshots import amend, list_externals
 from orch_manager.store.tables import StoreReader
 from orch_model.ingress.route_secrets import route_secrets
+from orch_model.labels import is_shipped_file
 from orch_model.services.secret_variables import secret_references
 from orch_proto.objects_pb2 import Secret, Service, Stack, StackRelease
 from orch_proto.types_pb2 import AccessRules, SecretReference, SecretVariable
@@ -26,7 +27,9 @@ def as_restored(reader: StoreReader, stack_id: str, stored: StackRelease, *, kee
     """
     release = StackRelease()
     release.CopyFrom(stored)
-    kept = set(release.secret_ids) if keep_secrets else set()
+    kept = {
+        name for name, secret_id in release.secret_ids.items() if keep_secrets and not _is_shipped(reader, secret_id)
+    }
     certified = {
         route.host: route
         # Services that are pending removal sort first, so the certificate of their replacement wins.
@@ -87,7 +90,9 @@ def older_secret_warnings(reader: StoreReader, stack_id: str, release: StackRele
     for name, restored_id, present_id in swaps:
         restored = reader.get(Secret, restored_id)
         present = reader.get(Secret, present_id)
-        if restored and present and restored.meta.created_at_unix_ms < present.meta.created_at_unix_ms:
+        if not restored or not present or is_shipped_file(restored):
+            continue
+        if restored.meta.created_at_unix_ms < present.meta.created_at_unix_ms:
             names.add(name)
     advice = "--keep-secrets prevents that; afterwards, deploy the newer content again"
     return [f"the older content of secret {name} returns ({advice})" for name in sorted(names)]
@@ -107,8 +112,15 @@ def _uses(reader: StoreReader, stack_id: str, release: StackRelease) -> Iterator
     }
     for spec in release.spec.services:
         for use in secret_references(spec.task.container):
+            if _is_shipped(reader, use.secret_id):
+                continue
             by_name = SecretReference(secret_name=use.secret_name, secret_id=_named(reader, use.secret_name).id)
             yield use, present.get((spec.annotations.name, _place(use)), by_name)
+
+
+def _is_shipped(reader: StoreReader, secret_id: str) -> bool:
+    """Returns whether a secret is a shipped file, which is part of its release and so returns with every rollback."""
+    return is_shipped_file(reader.get(Secret, secret_id) or Secret())
 
 
 def _place(use: _Use) -> str:

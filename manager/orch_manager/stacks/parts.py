@@ -25,7 +25,7 @@ from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
 from orch_model.ingress.route_secrets import route_with_secret
-from orch_model.labels import SUPERSEDED_LABEL
+from orch_model.labels import SUPERSEDED_LABEL, is_shipped_file
 from orch_model.network.new_networks import new_network, with_stored_defaults
 from orch_model.volumes.policies import POLICIES, SLOT, record_name
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
@@ -357,6 +357,20 @@ class StackParts:
         label = SCHEMA[kind].label
         self._result.warnings.append(f"service {service} gets the current {label} {name}: the earlier one is gone")
         return known[name], name
+
+    def prune_shipped_files(self, kept_service_ids: Collection[str]) -> None:
+        """Marks for deletion the secrets of the shipped files that are no longer mounted.
+
+        Every deploy does this, because the user never declared these secrets and would not think of pruning them.
+        """
+        stack_id = self._result.stack_id
+        shipped = [item for item in self._reader.find(Secret, stack_id=stack_id) if is_shipped_file(item)]
+        if marked := list(pruning.marked_contents(shipped, self._secrets)):
+            dependents = pruning.outside_dependents(self._reader, stack_id, kept_service_ids)
+            for item in marked:
+                if item.id not in dependents:
+                    self._result.updates.append(item)
+                    self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)
 
     def prune(self, kept_service_ids: Collection[str]) -> None:
         """Marks for deletion the stack's networks, secrets and configs that are no longer in the stack file.

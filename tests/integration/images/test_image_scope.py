@@ -13,13 +13,15 @@ import pytest
 import zstandard
 
 from orch_images.digests import chain_ids, of_bytes
-from orch_images.errors import ArchiveRefused, ImageError, ImageNotFound, LimitExceeded
+from orch_images.errors import ArchiveRefused, ImageError, ImageNotFound, LimitExceeded, NotPermitted
 from orch_images.limits import UnpackLimits
 from orch_images.reference import parse
 from orch_images.registry.pull import name_to_pull, pull
+from orch_images.selection import select
 from orch_images.store import ImageStore
 from orch_images.tar import compression
 from orch_model.access.image_scope import ImageScope
+from orch_model.images.shipped import shipped_subpath
 from support.images.archives import config_of, directory_entry, docker_save, entry, oci_layout, tar
 from support.images.registries import FaultyRegistry, image
 
@@ -134,3 +136,19 @@ def test_an_id_is_no_digest(store: ImageStore) -> None:
     empty = store.register(b'{"schemaVersion": 2, "manifests": []}', references=[parse("web:other")])
     with pytest.raises(ImageNotFound):
         store.resolve(f"web@{empty.id}")
+
+
+def test_a_team_cannot_read_shipped_content(store: ImageStore) -> None:
+    """Not even through an image of its own that lists the layer, whose digest every user can look up."""
+    content = tar(entry(f"{shipped_subpath('blog')}/key", b"private"))
+    shipped = store.import_rootfs(io.BytesIO(content), "blog_shipped-conf:1", platform="linux/s390x")
+    assert select(store, shipped.id) == shipped, "it suits every platform"
+    limited = ImageStore(store.root, durable=False, scope=ImageScope("shop"))
+    config = json.loads(config_of([])) | {"rootfs": {"type": "layers", "diff_ids": shipped.chain_ids}}
+    (forged,) = limited.load(io.BytesIO(docker_save(([tar()], ["shop_x:1"]), config=json.dumps(config).encode())))
+    for each in (shipped, forged):
+        assert store.shipped_for(each) == "blog"
+        with pytest.raises(NotPermitted, match="only the services of that stack"):
+            limited.lower_dirs(each)
+        with pytest.raises(NotPermitted):
+            limited.layers.write(each.chain_ids[0], bytearray().extend)

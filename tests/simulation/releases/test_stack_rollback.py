@@ -11,7 +11,7 @@ from orch_gateway.web.rows import _stack_row
 from orch_manager.relay.images_in_use import images_in_use
 from orch_manager.stacks.rollback import diff
 from orch_model.enums import enum_word
-from orch_model.labels import is_obsolete
+from orch_model.labels import SHIPPED_LABEL, is_obsolete
 from orch_model.services.rollout_warnings import rollout_warnings
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
@@ -172,6 +172,26 @@ def test_a_rotated_secret_is_named_or_kept(rotation: str, *, keep: bool) -> None
             assert ["older content of secret key " in text for text in response.warnings] == ([] if keep else [True])
             if not keep:
                 assert not (await roll_back(cluster, 3)).warnings
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("keep_secrets", [False, True])
+def test_a_shipped_file_belongs_to_its_release(*, keep_secrets: bool) -> None:
+    """It returns with every rollback, without a warning, and is pruned by any deploy that no longer mounts it."""
+
+    def with_file(content: bytes) -> StackSpec:
+        spec = shop('task {container {secrets {secret_name: "file"}}}')
+        spec.secrets.add(data=content, annotations={"name": "file", "labels": {SHIPPED_LABEL: "./file"}})
+        return spec
+
+    async def scenario() -> None:
+        async with deployed(with_file(b"one"), with_file(b"two")) as cluster:
+            assert not (await roll_back(cluster, keep_secrets=keep_secrets)).warnings
+            secret = cluster.store.get(Secret, cluster.web.spec.task.container.secrets[0].secret_id) or Secret()
+            assert (secret.spec.data, is_obsolete(secret)) == (b"one", False)
+            await cluster.manager.control.stacks.apply(ApplyStackRequest(spec=shop(), prune=False))
+            assert all(map(is_obsolete, cluster.store.all(Secret)))
 
     run(scenario())
 
