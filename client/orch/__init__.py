@@ -36,6 +36,7 @@ from orch._notifications import Notifications
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._operations import Operations
 from orch._registries import Registries
+from orch._relative_mounts.filling import DirectoryUpload
 from orch._routes import RouteReport, Routes
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
@@ -105,6 +106,7 @@ __all__ = [
     "DeliveryResult",
     "Denial",
     "Deployment",
+    "DirectoryUpload",
     "Examination",
     "ExecResult",
     "Explanation",

@@ -100,6 +100,22 @@ async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[
     ]
 
 
+def confirm_early(
+    request: ApplyStackRequest, planned: Sequence[Grant], confirm: Callable[[Sequence[Grant]], bool] | None
+) -> Callable[[Sequence[Grant]], bool] | None:
+    """Asks `confirm` about the privileges in a deploy's plan, and returns a callback that does not ask for them again.
+
+    Raises:
+        FailedPrecondition: `confirm` returned False.
+    """
+    risky = [grant for grant in planned if grant.needs_confirmation]
+    if confirm is None or not risky:
+        return confirm
+    if not confirm(risky):
+        raise not_granted(request)
+    return lambda grants: all(grant in risky for grant in grants) or confirm(grants)
+
+
 async def apply_confirmed(
     connection: Connection,
     request: ApplyStackRequest,

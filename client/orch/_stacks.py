@@ -41,12 +41,15 @@ from orch._images.handle import Images
 from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects
+from orch._relative_mounts.filling import DirectoryUpload
+from orch._relative_mounts.replacement import Replacement, replace_relative_mounts
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_apply import (
     apply_confirmed,
     apply_request,
     build_grants,
     built_references,
+    confirm_early,
     locating_refusals,
     not_granted,
 )
@@ -55,6 +58,7 @@ from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
 from orch_compose.loaded_stack import LoadedStack
 from orch_model.builds.events import BuildEvent
+from orch_model.builds.spec import Build
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
@@ -113,6 +117,7 @@ class Stacks(Objects[Stack]):
         timeout_s: float = NAMES_AND_PORTS_TIMEOUT_S,
         on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
         confirm: Callable[[Sequence[Grant]], bool] | None = None,
+        confirm_uploads: Callable[[Sequence[DirectoryUpload]], bool] | None = None,
         if_release: int | None = None,
         atomic_timeout_s: float | None = None,
         force: bool = False,
@@ -137,6 +142,8 @@ class Stacks(Objects[Stack]):
             confirm: called with any new root-equivalent privileges that the stack needs on a node, and returns whether
                 to grant them. It is called before privileged builds run, and before the services change. Without this
                 callback, an administrator's deploy grants the privileges.
+            confirm_uploads: called before the builds with the writable directories, such as ``./data``, whose files are
+                about to fill new volumes, and returns whether to go on. Without this callback, they are copied.
             if_release: raise `OutOfDate` unless the stack is at this release. With 0, the stack must not exist.
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
                 leader rolls back to the last successful release, even if no client is waiting.
@@ -148,25 +155,34 @@ class Stacks(Objects[Stack]):
             FailedPrecondition: something that the stack needs is missing or in use, or a node or quota forbids it.
         """
         started_at_unix_ms = now_unix_ms()
-        loaded = await self._loaded(stack)
+        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack))
+        loaded = replacement.stack
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
+        request.if_release = if_release or 0
+        request.if_absent = if_release == 0
+        request.force = force
+        spec = request.spec
         builds = await plan_builds(self._connection, loaded.builds, always=build)
         if confirm is not None:
             risky = await build_grants(self._connection, [each.build for each in builds])
             if risky and not confirm(risky):
                 raise not_granted(request)
+        uploads = []
+        if replacement.new_volumes:  # A volume is filled only once, so the deploy must be known to be accepted.
+            await wait_for_names_and_ports(self._connection, spec.services, timeout_s, spec.name)
+            plan = await self._plan_deploy(request, replacement, [each.build for each in builds])
+            confirm = confirm_early(request, plan.grants, confirm)
+            uploads = await replacement.confirm_uploads(self._connection, plan, confirm_uploads)
         await run_builds(self._connection, builds, Images(self._connection).build, on_build)
-        spec = request.spec
+        await replacement.upload(self._connection, uploads, on_build)
         deadline_s = time.monotonic() + timeout_s
         with suppress(Unavailable):  # `apply_confirmed` retries during an outage, and reports it.
             await wait_for_names_and_ports(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
-        request.if_release = if_release or 0
-        request.if_absent = if_release == 0
-        request.force = force
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
         with locating_refusals(loaded):
             response = await apply_confirmed(self._connection, request, deadline_s, confirm)
+        replacement.explain(response.changes)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
         has_fallback = deployment.last_successful_release not in (0, deployment.release)
         return replace(deployment, is_atomic=bool(request.atomic_timeout_ms) and has_fallback)
@@ -288,14 +304,24 @@ class Stacks(Objects[Stack]):
 
         The arguments and errors are those of `deploy`.
         """
-        loaded = await self._loaded(stack)
+        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack))
+        loaded = replacement.stack
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
-        request.images_to_build.extend(built_references(request.spec, builds))
-        with locating_refusals(loaded), rpc_errors(f"plan the stack {request.spec.name}"):
-            plan = await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
+        plan = await self._plan_deploy(request, replacement, builds)
         plan.grants.extend(await build_grants(self._connection, builds))
+        replacement.explain(plan.changes)
         return plan
+
+    async def _plan_deploy(
+        self, request: ApplyStackRequest, replacement: Replacement, builds: Sequence[Build]
+    ) -> PlanStackResponse:
+        """Asks the leader for the plan of a deploy whose images have yet to be built and shipped."""
+        shipped = [image.reference for image in replacement.images]
+        preview = ApplyStackRequest(images_to_build=[*built_references(request.spec, builds), *shipped])
+        preview.MergeFrom(request)
+        with locating_refusals(replacement.stack), rpc_errors(f"plan the stack {request.spec.name}"):
+            return await self._connection.control.PlanStack(preview, timeout=APPLY_TIMEOUT_S)
 
     async def wait(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields a stack's progress until it has converged or clearly will not. The last value has the `Outcome`.

@@ -6,13 +6,16 @@ The class has its own module so that code which only passes it around need not i
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.nodes import Mark
 from orch_compose.syntax.report import Problem
 from orch_model.builds.spec import Build
-from orch_proto.specs_pb2 import StackSpec
+from orch_proto.specs_pb2 import StackSpec, VolumeSpec
+
+#: The start of the key of a volume that replaces a writable relative directory, such as ``dir.data`` for ``./data``.
+DIRECTORY_VOLUME_PREFIX: Final = "dir."
 
 
 class RelativeMount(NamedTuple):
@@ -57,3 +60,7 @@ class LoadedStack(NamedTuple):
     directory: str = ""
     #: The mounts of files and directories on the client, which the nodes may not be able to see.
     relative_mounts: tuple[RelativeMount, ...] = ()
+    #: The top-level volumes whose keys start with `DIRECTORY_VOLUME_PREFIX`, by key, even if no service names them.
+    directory_volumes: Mapping[str, VolumeSpec] = {}
+    #: The directory that ``~`` stands for.
+    home: str = ""

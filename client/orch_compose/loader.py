@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from orch_compose import project as projects
-from orch_compose.loaded_stack import LoadedStack
+from orch_compose.loaded_stack import DIRECTORY_VOLUME_PREFIX, LoadedStack
 from orch_compose.predefined import listed, warn_about_ignored
 from orch_compose.project import ReadFile
 from orch_compose.service.build import build_secret_keys
@@ -204,6 +204,8 @@ def build_stack(
         may_finish=tuple(may_finish),
         directory=model.directory,
         relative_mounts=tuple(project.relative_mounts),
+        directory_volumes={key: volumes[key] for key in volumes if key.startswith(DIRECTORY_VOLUME_PREFIX)},
+        home=model.variables.get("HOME", ""),
     )
 
 

@@ -14,6 +14,8 @@ PRUNED_LABEL: Final = "orch.pruned"
 KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
 #: Marks a secret that holds a shipped file. The value is the file's path in the project, such as ``./nginx.conf``.
 SHIPPED_LABEL: Final = "orch.shipped-from"
+#: Marks the mount of a volume that replaces a writable relative directory. The value is the path, such as ``./data``.
+DIRECTORY_LABEL: Final = "orch.directory"
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 

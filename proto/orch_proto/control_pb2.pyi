@@ -4413,6 +4413,7 @@ class VolumeTransfer(_message.Message):
     REPLACED_ARCHIVE_FIELD_NUMBER: _builtins.int
     CONFIRMED_VOLUMES_FIELD_NUMBER: _builtins.int
     SKIP_MOVE_FIELD_NUMBER: _builtins.int
+    NEW_VOLUME_FIELD_NUMBER: _builtins.int
     kind: Global___VolumeTransfer.Kind.ValueType
     name: _builtins.str
     source: _builtins.str
@@ -4447,6 +4448,10 @@ class VolumeTransfer(_message.Message):
         the plan's warnings are not repeated.
         """
 
+    @_builtins.property
+    def new_volume(self) -> Global___NewVolume:
+        """Import: if set, the import only creates the volume. It is refused if any copy has data or has been used."""
+
     def __init__(
         self,
         *,
@@ -4462,14 +4467,61 @@ class VolumeTransfer(_message.Message):
         replaced_archive: _builtins.str = ...,
         confirmed_volumes: _abc.Iterable[_builtins.str] | None = ...,
         skip_move: _builtins.bool = ...,
+        new_volume: Global___NewVolume | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["new_volume", b"new_volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "confirmed_volumes", b"confirmed_volumes", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "replaced_archive", b"replaced_archive", "skip_move", b"skip_move", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "avoided", b"avoided", "confirmed_volumes", b"confirmed_volumes", "force", b"force", "kind", b"kind", "name", b"name", "new_name", b"new_name", "new_volume", b"new_volume", "replaced_archive", b"replaced_archive", "skip_move", b"skip_move", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeTransfer: _TypeAlias = VolumeTransfer  # noqa: Y015
+
+@_typing.final
+class NewVolume(_message.Message):
+    """The settings of a volume that an import creates before its stack is deployed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LABELS_FIELD_NUMBER: _builtins.int
+    ON_BTRFS_FIELD_NUMBER: _builtins.int
+    on_btrfs: _builtins.bool
+    """Whether the volume will have a policy that needs btrfs."""
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        on_btrfs: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "on_btrfs", b"on_btrfs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NewVolume: _TypeAlias = NewVolume  # noqa: Y015
 
 @_typing.final
 class OperationPlan(_message.Message):

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from orch_proto import defaults
 
 #: Windows lacks O_NOFOLLOW, and only Windows has O_BINARY.
-_READ_FLAGS: Final = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
-_TAR_TYPES: Final = {stat.S_IFREG: tarfile.REGTYPE, stat.S_IFDIR: tarfile.DIRTYPE, stat.S_IFLNK: tarfile.SYMTYPE}
+READ_FLAGS: Final = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
+TAR_TYPES: Final = {stat.S_IFREG: tarfile.REGTYPE, stat.S_IFDIR: tarfile.DIRTYPE, stat.S_IFLNK: tarfile.SYMTYPE}
 _EMPTY_DIRECTORY: Final = stat.S_IFDIR | 0o755
 _EMPTY_FILE: Final = stat.S_IFREG | 0o644
 
@@ -69,7 +69,7 @@ def list_entries(source: str) -> list[Entry]:
 def _entry(path: str, name: PurePosixPath) -> Entry:
     status = os.lstat(path)
     mode, uid, gid = status.st_mode, status.st_uid, status.st_gid
-    if stat.S_IFMT(mode) not in _TAR_TYPES:
+    if stat.S_IFMT(mode) not in TAR_TYPES:
         advice = "to mount it from the node, write its absolute path there"
         raise NotShippableError(f"{path} is a socket, a pipe or a device", advice)
     # Docker Desktop lets every user of a container read the files. Windows has no permission bit for executables.
@@ -105,7 +105,7 @@ def content(source: str, entry: Entry) -> Iterator[bytes]:
         return
     path = os.path.join(source, *entry.name.parts)
     left_bytes = entry.size_bytes
-    with open(os.open(path, _READ_FLAGS), "rb", buffering=0) as file:
+    with open(os.open(path, READ_FLAGS), "rb", buffering=0) as file:
         while left_bytes and (chunk := file.read(min(left_bytes, defaults.RELAY_CHUNK_BYTES))):
             left_bytes -= len(chunk)
             yield chunk
@@ -163,7 +163,7 @@ def _identity(entry: Entry) -> bytes:
 
 def _header(entry: Entry, directory: str) -> bytes:
     header = tarfile.TarInfo(str(directory / entry.name))
-    header.type = _TAR_TYPES[stat.S_IFMT(entry.mode)]
+    header.type = TAR_TYPES[stat.S_IFMT(entry.mode)]
     header.mode = stat.S_IMODE(entry.mode)
     header.uid, header.gid = entry.uid, entry.gid
     header.size = entry.size_bytes

@@ -86,7 +86,7 @@ def ship(spec: StackSpec, mounts: Sequence[RelativeMount], directory: str) -> Sh
     for mount in sorted(mounts, key=lambda each: each.target):
         container = containers[mount.service]
         bind = next(each for each in container.mounts if each.target == mount.target)
-        source = _locate(mount, directory)
+        source = locate(mount, directory)
         with _explaining_errors(source):
             if not os.path.exists(source.path):
                 shipment.warnings.append(_missing_source_warning(source, bind))
@@ -137,7 +137,7 @@ async def _archive(image: ShippedImage) -> AsyncIterator[bytes]:
             yield chunk
 
 
-def _locate(mount: RelativeMount, directory: str) -> _Source:
+def locate(mount: RelativeMount, directory: str) -> _Source:
     """Resolves the source of a mount, and refuses a symbolic link that leads out of the project.
 
     Otherwise, a link in a repository could make a deploy upload any file of the user. A path such as ``../shared`` is

@@ -191,6 +191,9 @@ class TeamScope:
         """
         if request.HasField("start"):
             self._require_names(team, Volume, [request.start.name])
+        if request.start.HasField("new_volume"):
+            annotations = Annotations(name=request.start.name, labels=request.start.new_volume.labels)
+            self._definition(team, VolumeSpec(annotations=annotations))
         if request.start.new_name:
             self._require_names(team, Volume, [request.start.new_name])
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
 from orch_model.access.task_access import is_api_socket
+from orch_model.labels import DIRECTORY_LABEL
 from orch_model.services.container_settings import tmpfs_option
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
@@ -223,12 +225,31 @@ def _volume(
     except VolumeError as error:
         raise TaskFailure(f"mount at {target}: {error}", types.FAILURE_REASON_MOUNT) from error
     if mount.volume.subpath and point is None:
+        if DIRECTORY_LABEL in labels:
+            _create_subpath(volume.path, mount.volume.subpath)
         _check_subpath(volume.path, mount.volume.subpath, f"mount at {target}: volume {name}")
     return _bind_part(str(point or volume.path), mount.volume.subpath, target, read_only=mount.read_only)
 
 
 def _bind_part(source: str, subpath: str, target: str, *, read_only: bool) -> Mount:
     return Mount(target, "bind", source, ("rbind", "ro" if read_only else "rw", "rprivate"), subpath=subpath)
+
+
+def _create_subpath(directory: str, subpath: str) -> None:
+    """Creates a missing subpath in the volume of a relative directory, as Compose does for a bind mount.
+
+    Errors are left for `_check_subpath` to report.
+    """
+    with ExitStack() as descriptors, suppress(OSError, KernelError):
+        parent = top = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptors.callback(os.close, top)
+        path = ""
+        for name in subpath.split("/"):
+            with suppress(FileExistsError):
+                os.mkdir(name, 0o755, dir_fd=parent)
+            path += f"/{name}"
+            parent = open_in_root(top, path, os.O_PATH)
+            descriptors.callback(os.close, parent)
 
 
 def _check_subpath(directory: str, subpath: str, what: str) -> None:

@@ -32,7 +32,7 @@ from orch_cli.output.objects import add_json_option, print_json
 from orch_cli.output.plan import change_lines, compose_difference_lines, format_plan, grant_lines
 from orch_cli.output.publishing import address_note, publishing_lines
 from orch_cli.output.releases import mixed_stack_lines, rollback_advice
-from orch_cli.output.units import format_elapsed
+from orch_cli.output.units import format_elapsed, format_size
 from orch_cli.output.waiting import EXIT_STATUS, UNREACHABLE_ADVICE, Waiter, add_wait_options, print_details
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, CHANGE_KIND_NONE, Grant
@@ -65,7 +65,7 @@ def _add_grant_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--grant", action="store_true", help="grant the root-equivalent privileges that the stack needs, without asking"
     )
-    text = "answer yes to every question; the only one here is about privileges, so the effect is that of --grant"
+    text = "answer yes to every question; this includes --grant"
     parser.add_argument("-y", "--yes", action="store_true", help=text)
 
 
@@ -157,11 +157,12 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             timeout_s=waiter.left_s,
             on_build=on_build,
             confirm=confirm,
+            confirm_uploads=partial(_confirm_uploads, name, waiter, is_agreed=arguments.yes),
             atomic_timeout_s=waiter.timeout_s if arguments.atomic else None,
             force=arguments.force,
             **_options(arguments),
         )
-        if stack.builds or deployment.is_atomic:
+        if stack.builds or stack.relative_mounts or deployment.is_atomic:
             waiter.restart_timeout()
         status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
         # --atomic does not cover the wait for routes, because a rollback would not bring a missing certificate.
@@ -270,6 +271,15 @@ def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
     lines = [f"Stack {stack} asks for privileges with which it can take over a node:", *grant_lines(grants)]
     why = f"it asks for root-equivalent privileges: {listed}"
     return waiter.ask("\n".join([*lines, "Grant them?"]), f"cannot deploy stack {stack}", why, "--grant or --yes")
+
+
+def _confirm_uploads(stack: str, waiter: Waiter, uploads: Sequence[orch.DirectoryUpload], *, is_agreed: bool) -> bool:
+    """Shows the directories that are about to fill new volumes, and asks whether to copy them unless `is_agreed`."""
+    note("These directories are copied into new volumes, once. Later changes to them are not shipped:")
+    for each in uploads:
+        note(f"  {each.path} ({format_size(each.size_bytes or 0)}) to volume {each.volume} on {each.node}")
+    note("Nothing may write to them meanwhile, so stop their writers first, for example with `docker compose stop`.")
+    return is_agreed or waiter.ask("Copy them?", f"cannot deploy stack {stack}", "it copies directories into volumes")
 
 
 def _summarised(

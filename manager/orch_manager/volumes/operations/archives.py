@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from orch_manager.relay.transfer_streams import TransferStreams
-from orch_manager.state.volumes.copies import OUT_OF_USE, STALE, UNUSED, actual_state, copy_on, lost_copies
+from orch_manager.state.volumes.copies import OUT_OF_USE, STALE, UNUSED, actual_state, copies_of, copy_on, lost_copies
 from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.operations import planning
 from orch_manager.volumes.operations.execution import Execution
@@ -76,6 +76,9 @@ async def plan_import(planner: Planner) -> Plan:
     """Plans an import: chooses the node that gets the data, and the copy that the data replaces."""
     name, what = planner.request.name, planner.what
     source, target = planner.source, planner.target
+    is_used = any(copy.state != UNUSED for copy in copies_of(planner.store, name))
+    if is_used and planner.request.HasField("new_volume"):
+        raise FailedPrecondition(what, "it already exists", "deploy again to use the data that it has")
     data_nodes = await planner.nodes_with_data(name)
     if source and source not in data_nodes:
         raise NotFound(what, f"node {planner.node_name(source)} has no current copy", "see `orch volume ls`")
@@ -114,8 +117,10 @@ async def plan_import(planner: Planner) -> Plan:
 async def execute_import(execution: Execution, plan: Plan, *, context: Any) -> None:
     """Receives an archive from the client's call `context`, and replaces the volume's data with it."""
     (name,) = plan.volumes
+    new = execution.planner.request.new_volume
+    call = calls.VolumeWriteCall(name=name, replace=plan.force, labels=new.labels, as_subvolume=new.on_btrfs)
     async with AsyncExitStack() as stack:
-        writer = await execution.open_writer(stack, plan, calls.VolumeWriteCall(name=name, replace=plan.force))
+        writer = await execution.open_writer(stack, plan, call)
         if not plan.force:  # No task uses the volume, and none should start to.
             await execution.lock(plan)
         writer.shown = Progress(volume=name, peer=execution.planner.node_name(plan.target))

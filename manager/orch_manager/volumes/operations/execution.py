@@ -147,7 +147,7 @@ class Execution:
         if not call.snapshot_id:
             # A restore must not fail because the node lacks a pool. The leader converts the copy once it has one.
             has_pool = not pool_problem(self.store.get(Node, plan.target) or Node())
-            call.as_subvolume = has_pool and is_on_btrfs(policies_of(self.store, call.name))
+            call.as_subvolume = has_pool and (call.as_subvolume or is_on_btrfs(policies_of(self.store, call.name)))
         async with AsyncExitStack() as attempt:
             opening = self.streams.open(plan.what, plan.target, RelayCall(volume_write=call))
             writer, present = await attempt.enter_async_context(opening)
