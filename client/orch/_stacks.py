@@ -121,6 +121,7 @@ class Stacks(Objects[Stack]):
         if_release: int | None = None,
         atomic_timeout_s: float | None = None,
         force: bool = False,
+        renew_anon_volumes: bool = False,
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
 
@@ -148,6 +149,7 @@ class Stacks(Objects[Stack]):
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
                 leader rolls back to the last successful release, even if no client is waiting.
             force: stop a running migration instead of waiting for it.
+            renew_anon_volumes: replace the tasks that have anonymous volumes, and give them new, empty ones.
 
         Raises:
             StackFileError: the file is not valid.
@@ -161,6 +163,7 @@ class Stacks(Objects[Stack]):
         request.if_release = if_release or 0
         request.if_absent = if_release == 0
         request.force = force
+        request.renew_anonymous_volumes = renew_anon_volumes
         spec = request.spec
         builds = await plan_builds(self._connection, loaded.builds, always=build)
         if confirm is not None:
@@ -299,6 +302,7 @@ class Stacks(Objects[Stack]):
         build: bool = False,
         resolve_image: Literal["always", "changed", "never"] = "always",
         registry_auth: bool = False,
+        renew_anon_volumes: bool = False,
     ) -> PlanStackResponse:
         """Previews `deploy` without changing anything: returns what would change and where new tasks would run.
 
@@ -308,6 +312,7 @@ class Stacks(Objects[Stack]):
         loaded = replacement.stack
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
+        request.renew_anonymous_volumes = renew_anon_volumes
         plan = await self._plan_deploy(request, replacement, builds)
         plan.grants.extend(await build_grants(self._connection, builds))
         replacement.explain(plan.changes)

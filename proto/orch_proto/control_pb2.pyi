@@ -196,6 +196,7 @@ class ApplyStackRequest(_message.Message):
     LOGINS_FIELD_NUMBER: _builtins.int
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    RENEW_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """Who deploys the stack. The manager sets this to the caller's name."""
@@ -217,6 +218,8 @@ class ApplyStackRequest(_message.Message):
     """If not 0, the leader rolls the stack back if the release fails or takes longer than this."""
     force: _builtins.bool
     """Stop a running migration that this request would otherwise wait for."""
+    renew_anonymous_volumes: _builtins.bool
+    """Replace the tasks that have anonymous volumes, and give them new, empty ones."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
@@ -264,10 +267,11 @@ class ApplyStackRequest(_message.Message):
         logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
         atomic_timeout_ms: _builtins.int = ...,
         force: _builtins.bool = ...,
+        renew_anonymous_volumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

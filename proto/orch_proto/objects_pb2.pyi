@@ -1457,6 +1457,8 @@ class Service(_message.Message):
     PROTECTED_HOSTS_FIELD_NUMBER: _builtins.int
     WILDCARD_SERVED_HOSTS_FIELD_NUMBER: _builtins.int
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
+    KEEPS_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
+    HAS_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
     OLD_UPDATE_STATUS_FIELD_NUMBER: _builtins.int
     OLD_ROLLOUT_PHASE_FIELD_NUMBER: _builtins.int
     OLD_EVALUATION_FIELD_NUMBER: _builtins.int
@@ -1505,6 +1507,12 @@ class Service(_message.Message):
     """Whether the latest revision has run to completion, which distinguishes a one-shot task from a server."""
     stopped_since_unix_ms: _builtins.int
     """When `orch stack stop` stopped the service, or 0 if it is not stopped. Its spec keeps the replica count."""
+    keeps_anonymous_volumes: _builtins.bool
+    """Whether each replica keeps its anonymous volumes from one task to the next. `orch deploy` sets this, except for
+    jobs. See docs/decisions/0123-anonymous-volumes.md.
+    """
+    has_anonymous_volumes: _builtins.bool
+    """Whether a replica of this service, or of another service in its pod, keeps an anonymous volume."""
     old_rollout_phase: Global___RolloutPhase.ValueType
     old_rolls_with_pod: _builtins.bool
     old_is_skipped: _builtins.bool
@@ -1601,6 +1609,8 @@ class Service(_message.Message):
         protected_hosts: _abc.Mapping[_builtins.str, Global___HostAccessRules] | None = ...,
         wildcard_served_hosts: _abc.Iterable[_builtins.str] | None = ...,
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
+        keeps_anonymous_volumes: _builtins.bool = ...,
+        has_anonymous_volumes: _builtins.bool = ...,
         old_update_status: _types_pb2.UpdateStatus | None = ...,
         old_rollout_phase: Global___RolloutPhase.ValueType = ...,
         old_evaluation: Global___RolloutEvaluation | None = ...,
@@ -1610,7 +1620,7 @@ class Service(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "previous", b"previous", "rollout", b"rollout", "spec", b"spec", "stable_revision", b"stable_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "job_status", b"job_status", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_is_skipped", b"old_is_skipped", "old_rollout_phase", b"old_rollout_phase", "old_rolls_with_pod", b"old_rolls_with_pod", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout", b"rollout", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "_stable_revision", b"_stable_revision", "autoscale", b"autoscale", "certificates", b"certificates", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "failing_routes", b"failing_routes", "global_nodes", b"global_nodes", "has_anonymous_volumes", b"has_anonymous_volumes", "has_completed", b"has_completed", "highest_spec_version", b"highest_spec_version", "id", b"id", "idle_since_unix_ms", b"idle_since_unix_ms", "is_pending_removal", b"is_pending_removal", "job_status", b"job_status", "keeps_anonymous_volumes", b"keeps_anonymous_volumes", "meta", b"meta", "old_evaluation", b"old_evaluation", "old_is_skipped", b"old_is_skipped", "old_rollout_phase", b"old_rollout_phase", "old_rolls_with_pod", b"old_rolls_with_pod", "old_update_status", b"old_update_status", "old_wait", b"old_wait", "pending_delete", b"pending_delete", "previous", b"previous", "protected_hosts", b"protected_hosts", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "revision", b"revision", "rollout", b"rollout", "routes_and_ports", b"routes_and_ports", "scaled", b"scaled", "spec", b"spec", "spec_version", b"spec_version", "stable_revision", b"stable_revision", "stack_id", b"stack_id", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team", "unrouted_at_unix_ms", b"unrouted_at_unix_ms", "wildcard_served_hosts", b"wildcard_served_hosts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -2238,6 +2248,26 @@ class Task(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AnonymousVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -2263,6 +2293,8 @@ class Task(_message.Message):
     CONTAINER_REMOVED_FIELD_NUMBER: _builtins.int
     IS_ON_ONLY_NODE_FIELD_NUMBER: _builtins.int
     EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    KEEPS_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
+    ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
     GRACEFUL_REPLACEMENT_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     AWAITS_PROXY_FIELD_NUMBER: _builtins.int
     IS_PROVISIONAL_FIELD_NUMBER: _builtins.int
@@ -2304,6 +2336,8 @@ class Task(_message.Message):
     """Whether `docker rm` has removed the container of this finished task, so that the Docker API no longer lists it."""
     is_on_only_node: _builtins.bool
     """Whether no other node met the constraints when the task was assigned. Set only if a mount has create_on_only_node."""
+    keeps_anonymous_volumes: _builtins.bool
+    """Copied from the service. If set, the node reports the task's anonymous volumes, and keeps them when the task ends."""
     graceful_replacement_since_unix_ms: _builtins.int
     """When the task's graceful replacement began: it is due to stop, but keeps running until another task can take over.
     Otherwise 0.
@@ -2354,6 +2388,12 @@ class Task(_message.Message):
         """
 
     @_builtins.property
+    def anonymous_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The names of the replica's anonymous volumes that the task mounts, by path. At any other path, the task creates a
+        new volume, which is added here once the node has reported it.
+        """
+
+    @_builtins.property
     def btrfs_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that the node must create as btrfs subvolumes if it does not have them. Set only in assignments."""
 
@@ -2399,6 +2439,8 @@ class Task(_message.Message):
         container_removed: _builtins.bool = ...,
         is_on_only_node: _builtins.bool = ...,
         expected_volumes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        keeps_anonymous_volumes: _builtins.bool = ...,
+        anonymous_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         graceful_replacement_since_unix_ms: _builtins.int = ...,
         awaits_proxy: _builtins.bool = ...,
         is_provisional: _builtins.bool = ...,
@@ -2415,7 +2457,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "meta", b"meta", "move", b"move", "port_wait", b"port_wait", "runs", b"runs", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "port_wait", b"port_wait", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration", "anonymous_volumes", b"anonymous_volumes", "assigned_devices", b"assigned_devices", "assigned_resources", b"assigned_resources", "awaits_proxy", b"awaits_proxy", "btrfs_volumes", b"btrfs_volumes", "container_removed", b"container_removed", "desired_state", b"desired_state", "endpoint", b"endpoint", "expected_volumes", b"expected_volumes", "finishes_requests", b"finishes_requests", "graceful_replacement_since_unix_ms", b"graceful_replacement_since_unix_ms", "id", b"id", "is_on_only_node", b"is_on_only_node", "is_provisional", b"is_provisional", "job_iteration", b"job_iteration", "keeps_anonymous_volumes", b"keeps_anonymous_volumes", "limits_version", b"limits_version", "meta", b"meta", "move", b"move", "networks", b"networks", "node_id", b"node_id", "not_before_unix_ms", b"not_before_unix_ms", "port_wait", b"port_wait", "refusals", b"refusals", "replaced_for", b"replaced_for", "replaces", b"replaces", "restart_count", b"restart_count", "running_since_unix_ms", b"running_since_unix_ms", "runs", b"runs", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "status", b"status", "stop_first_reason", b"stop_first_reason", "target_task_id", b"target_task_id", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__job_iteration: _TypeAlias = _typing.Literal["job_iteration"]  # noqa: Y015
     _WhichOneofArgType__job_iteration: _TypeAlias = _typing.Literal["_job_iteration", b"_job_iteration"]  # noqa: Y015
@@ -3077,6 +3119,8 @@ class VolumeCopy(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     CONVERSION_FAILURE_FIELD_NUMBER: _builtins.int
     IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    ANONYMOUS_PATH_FIELD_NUMBER: _builtins.int
+    LEFT_BECAUSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID has the form "NODE_ID/VOLUME"."""
     volume: _builtins.str
@@ -3108,6 +3152,10 @@ class VolumeCopy(_message.Message):
     """Whether the only evidence of this copy is that its node has listed it. A compromised node can list any name, so the
     node gets no password or data for the volume until a task starts there, or a user names the node.
     """
+    anonymous_path: _builtins.str
+    """For an anonymous volume that belongs to the one replica in `replicas`: the path at which its tasks mount it."""
+    left_because: _builtins.str
+    """For an anonymous volume that its replica had to leave behind: the text of the warning about that."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -3153,10 +3201,12 @@ class VolumeCopy(_message.Message):
         lease_ms: _builtins.int = ...,
         conversion_failure: _backups_pb2.LastingFailure | None = ...,
         is_unconfirmed: _builtins.bool = ...,
+        anonymous_path: _builtins.str = ...,
+        left_because: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "lease_ms", b"lease_ms", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anonymous_path", b"anonymous_path", "conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "lease_ms", b"lease_ms", "left_because", b"left_because", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -770,6 +770,7 @@ class TaskStatus(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     HAS_ANONYMOUS_VOLUME_FIELD_NUMBER: _builtins.int
+    ANONYMOUS_PATHS_FIELD_NUMBER: _builtins.int
     SUBVOLUMES_FIELD_NUMBER: _builtins.int
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
     CLOSED_PORTS_FIELD_NUMBER: _builtins.int
@@ -813,6 +814,10 @@ class TaskStatus(_message.Message):
     @_builtins.property
     def limits(self) -> Global___LimitsStatus: ...
     @_builtins.property
+    def anonymous_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of the prepared task's anonymous volumes, if it has Task.keeps_anonymous_volumes."""
+
+    @_builtins.property
     def subvolumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The prepared task's volumes that are subvolumes in its node's btrfs pool. The leader sets is_subvolume in the
         record of a new copy from this list.
@@ -850,6 +855,7 @@ class TaskStatus(_message.Message):
         output: _builtins.str = ...,
         image_id: _builtins.str = ...,
         has_anonymous_volume: _builtins.bool = ...,
+        anonymous_paths: _abc.Iterable[_builtins.str] | None = ...,
         subvolumes: _abc.Iterable[_builtins.str] | None = ...,
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
         closed_ports: _abc.Iterable[_builtins.int] | None = ...,
@@ -857,7 +863,7 @@ class TaskStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "blocked_by_old_task", b"blocked_by_old_task", "closed_ports", b"closed_ports", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "listening_ports", b"listening_ports", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "outlasted_grace_period", b"outlasted_grace_period", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "anonymous_paths", b"anonymous_paths", "blocked_by_old_task", b"blocked_by_old_task", "closed_ports", b"closed_ports", "container", b"container", "error", b"error", "has_anonymous_volume", b"has_anonymous_volume", "health", b"health", "image_id", b"image_id", "limits", b"limits", "listening_ports", b"listening_ports", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "outlasted_grace_period", b"outlasted_grace_period", "output", b"output", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "subvolumes", b"subvolumes", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015

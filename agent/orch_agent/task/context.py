@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 from orch_agent.runtime import Runtime
 from orch_agent.task.finished_jobs import FinishedJobs
@@ -33,4 +34,6 @@ class TaskContext:
     open_layers: OpenLayers = field(default_factory=OpenLayers)
     freezes: FreezeGate = field(default_factory=FreezeGate)
     pods: PodLinks = field(default_factory=PodLinks)
+    #: For each anonymous volume that a task has mounted, an event that is set when the task has ended.
+    volume_users: WeakValueDictionary[str, asyncio.Event] = field(default_factory=WeakValueDictionary)
     device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

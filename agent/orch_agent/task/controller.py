@@ -15,7 +15,7 @@ import copy
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -43,7 +43,8 @@ from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import delete_container, send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
-from orch_model.templates.placeholders import container_key
+from orch_model.templates.placeholders import anonymous_volume, container_key
+from orch_model.volumes.anonymous import covered_paths, kept_volumes
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -159,11 +160,14 @@ class TaskController:
         """Accepts a new version of the task from the leader, with a new desired state, new limits or a new team."""
         if task.desired_state < self.task.desired_state:
             return  # The desired state never moves backwards.
-        if task.team != self.task.team:
+        starts_keeping = task.keeps_anonymous_volumes and not self.task.keeps_anonymous_volumes
+        if task.team != self.task.team or starts_keeping:
             with FaultBoundary(task.id):
                 self._settings.save(task)
         self._settings.task = task
         self._pod.update(task)
+        if starts_keeping and not self.is_finished:
+            self._report_anonymous_volumes()
 
     def abandon(self) -> None:
         """Stops the task without waiting for its connections, because the leader no longer assigns it to this node."""
@@ -238,7 +242,7 @@ class TaskController:
         with FaultBoundary(self.task.id):
             async with self._device_hooks.deleting() if self._device_hooks else nullcontext():
                 await self._context.runtime.delete(self.task.id)
-        await self._context.preparer.release(self.task)
+        await self._context.preparer.release(self.task, self._kept_volumes())
         self.is_cleaned_up = True
 
     async def _run_life_cycle(self) -> None:
@@ -286,6 +290,7 @@ class TaskController:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
         self.prepared = await self._settings.prepare()
+        self._note_anonymous_volumes()
         await self._start_container()
         return True
 
@@ -294,6 +299,7 @@ class TaskController:
 
         Returns False if the task was told to stop and its container has already exited.
         """
+        self._claim_anonymous_volumes()
         if existing.exit is not None:
             if self._should_stop():
                 self.tracker.record_exit(existing.exit)
@@ -318,17 +324,44 @@ class TaskController:
         if self.prepared is None:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped while it was being prepared")
             return False
+        self._note_anonymous_volumes()
         self.tracker.advance(types.TASK_STATE_READY, "ready to start")
         self._is_waiting = True
         await wait_until(lambda: self._should_stop() or self._may_start(), self._task_or_pod_changed)
         # A file copy may have the writable layer mounted, and mounting the layer twice would corrupt it.
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
             await run_unless(self._context.open_layers.wait(container_key(self.task)), self._wait_for_stop_request())
+        # The leader waits for the replica's old task only for a limited time.
+        for ended in list(filter(None, map(self._context.volume_users.get, self._kept_volumes()))):
+            await run_unless(ended.wait(), self._wait_for_stop_request())
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
+        self._claim_anonymous_volumes()
         self._is_waiting = False
         return True
+
+    def _kept_volumes(self) -> Collection[str]:
+        """Returns the names of the task's anonymous volumes that belong to its replica, and outlast the task."""
+        return kept_volumes(self.task, self.status).values()
+
+    def _note_anonymous_volumes(self) -> None:
+        """Adds the paths of a prepared task's anonymous volumes to its status, if its replica keeps them."""
+        if self.prepared is not None and self.task.keeps_anonymous_volumes:
+            paths = (path for path, name in self.prepared.volumes.items() if name == anonymous_volume(self.task, path))
+            self.status.anonymous_paths[:] = sorted(set(paths) - covered_paths(self.task.spec.container))
+
+    def _claim_anonymous_volumes(self) -> None:
+        """Makes the replica's next task on this node wait until this task has ended."""
+        self._context.volume_users.update(dict.fromkeys(self._kept_volumes(), self.output_closed))
+
+    def _report_anonymous_volumes(self) -> None:
+        """Reports the anonymous volumes of a task that was prepared before its replica began to keep them."""
+        self._note_anonymous_volumes()
+        if self.status.anonymous_paths and self.status.state >= types.TASK_STATE_STARTING:
+            self._claim_anonymous_volumes()
+            self._context.records.try_write_status(self.task.id, self.status)
+            self._context.report(self.task.id, self.status)
 
     def _may_start(self) -> bool:
         return self.task.desired_state == types.TASK_STATE_RUNNING and self._pod.may_start
@@ -386,6 +419,7 @@ class TaskController:
         """
         if self.prepared is None:
             self.prepared = await self._context.preparer.adopt(self.task)
+            self._report_anonymous_volumes()
         if self.status.state < types.TASK_STATE_RUNNING:
             await run_unless(self._run_post_start_hooks(), self._wait_for_stop_request())
         probing = self._start_probing(self.prepared.health)
@@ -551,7 +585,7 @@ class TaskController:
         """Removes the container and its root file system. The record stays while the task is assigned."""
         async with self._device_hooks.deleting() if self._device_hooks else nullcontext():
             await self._delete_container()
-        await self._context.preparer.release(self.task)
+        await self._context.preparer.release(self.task, self._kept_volumes())
         self.is_cleaned_up = True
 
     async def _delete_container(self) -> None:

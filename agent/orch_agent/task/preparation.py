@@ -7,7 +7,7 @@ restart.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -170,14 +170,14 @@ class TaskPreparer:
         no_files = _Files(image, OverlayRootfs(lower=(), upper="", work=""), mounts=(), is_adopted=True)
         return self._assemble(task, no_files, netns_path=None)
 
-    async def release(self, task: objects.Task) -> None:
+    async def release(self, task: objects.Task, kept_volumes: Collection[str] = ()) -> None:
         """Releases what `prepare` set up for a task that has ended, such as its secret files and mounts.
 
-        The task's log and record stay, as do the files of a standalone container.
+        The task's log, its record and the `kept_volumes` stay, as do the files of a standalone container.
         """
         try:
             self._sockets.close(task.id)
-            await run_for_stack(task, self._release_files, task)
+            await run_for_stack(task, self._release_files, task, kept_volumes)
             await self._mounter.unmount(task)
         finally:
             self._storage.containers.release(container_key(task), task.id)
@@ -231,9 +231,9 @@ class TaskPreparer:
             secret_env=tuple(files.secret_variables(task, self.node(), dependencies.secrets, dependencies.configs)),
         )
 
-    def _release_files(self, task: objects.Task) -> None:
+    def _release_files(self, task: objects.Task, kept_volumes: Collection[str]) -> None:
         files.remove_secret_files(self._records.directory(task.id))
-        self._storage.release(task)
+        self._storage.release(task, kept_volumes)
 
     # ---- configuration -----------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Decides how long the writable layers and anonymous volumes of tasks stay on this node.
 
-A service's task loses its layer and anonymous volumes when it ends, but its log stays; see `orch_agent.logs`. A
-standalone container keeps all three between its runs; see `kept_containers`.
+A service's task loses its layer when it ends, and its anonymous volumes unless its replica keeps them. Its log stays;
+see `orch_agent.logs`. A standalone container keeps all three between its runs; see `kept_containers`.
 """
 
 from __future__ import annotations
@@ -85,17 +85,17 @@ class TaskStorage:
         kept = KeptContainer(task.service_name, image.id, volumes, task.spec.standalone.auto_remove, assigned_in)
         await self.containers.save(key, kept)
 
-    def release(self, task: objects.Task) -> None:
+    def release(self, task: objects.Task, kept: Collection[str] = ()) -> None:
         """Removes the writable layer and anonymous volumes of a service's finished task. This call blocks.
 
-        Does nothing for a standalone container, which keeps its files between runs.
+        The volumes in `kept` stay. Does nothing for a standalone container, which keeps its files between runs.
         """
         if is_standalone(task):
             return
         try:
             self.snapshots.remove(task.id)
             # Keep the volumes that a standalone container has taken over with --volumes-from.
-            self._remove_anonymous_volumes(task.id, lambda volume: list(self.containers.mounting_containers(volume)))
+            self._remove_anonymous_volumes(task.id, lambda name: list(self.containers.mounting_containers(name)), kept)
         except OSError as error:  # The disk has failed. `sweep` removes the files when orchd next starts.
             log.warning("task.files_not_removed", task=task.id, why=str(error))
 
@@ -138,7 +138,9 @@ class TaskStorage:
         if container.auto_remove:
             self._remove_anonymous_volumes(key, self._mounting_tasks)
 
-    def _remove_anonymous_volumes(self, key: str, mounting_tasks: Callable[[str], list[str]]) -> None:
-        for name in self.volumes.names(anonymous_prefix(key)):
+    def _remove_anonymous_volumes(
+        self, key: str, mounting_tasks: Callable[[str], list[str]], kept: Collection[str] = ()
+    ) -> None:
+        for name in set(self.volumes.names(anonymous_prefix(key))).difference(kept):
             with contextlib.suppress(VolumeNotFound, VolumeInUse):
                 self.volumes.remove(name, mounting_tasks=mounting_tasks)

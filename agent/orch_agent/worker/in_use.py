@@ -92,4 +92,5 @@ class InUse:
         return names
 
     def _mounts(self, task: Task, volume: str) -> bool:
-        return volume.startswith(anonymous_prefix(container_key(task))) or volume in self.named_volumes(task)
+        is_own = volume.startswith(anonymous_prefix(container_key(task)))
+        return is_own or volume in task.anonymous_volumes.values() or volume in self.named_volumes(task)

@@ -13,6 +13,7 @@ from orch_model.services import restart
 from orch_model.services.modes import is_standalone
 from orch_model.services.pods import sidecar_target
 from orch_model.services.standalone_runs import carry_over
+from orch_model.volumes.anonymous import kept_volumes
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -103,6 +104,7 @@ def _replacement(old: objects.Task, decision: restart.RestartDecision, now_ms: i
     task = objects.Task()
     task.CopyFrom(old)
     task.id = task_id
+    task.anonymous_volumes.update(kept_volumes(old, old.status))
     task.replaces = old.id
     task.ClearField("graceful_replacement_since_unix_ms")
     task.meta.Clear()

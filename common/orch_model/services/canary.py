@@ -72,7 +72,7 @@ def canary_count(service: Service, replicas: int) -> tuple[int, bool]:
     spec = service.spec
     wanted = max(1, spec.canary.replicas)
     has_host_port = any(port.mode == types.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint.ports)
-    cannot_overlap = exclusive_volume(spec) or (has_host_port and is_global(service))
+    cannot_overlap = exclusive_volume(spec) or service.has_anonymous_volumes or (has_host_port and is_global(service))
     if wanted < replicas or cannot_overlap:
         # The stable revision keeps a slot, unless there is only one.
         return min(wanted, max(1, replicas - 1), replicas), False

@@ -5,6 +5,7 @@ Only a successful revision of a service, or a successful release of a stack, can
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from typing import Final
 
@@ -23,7 +24,7 @@ from orch_proto.objects_pb2 import (
     StackRelease,
 )
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import EndpointMode, UpdateConfig
+from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST, UPDATE_ORDER_STOP_FIRST, EndpointMode, UpdateConfig
 
 #: The fields of a service in which the leader keeps its own records. A change to them does not count as an update.
 RECORD_FIELDS: Final = (
@@ -41,11 +42,16 @@ _SUCCESSFUL: Final = (ROLLOUT_PHASE_SUCCEEDED, ROLLOUT_PHASE_MONITORING)
 def effective_config(service: Service) -> UpdateConfig:
     """Returns the settings that govern a service's rollout: the rollback config or the update config.
 
-    The rollback config applies while a rollback is unfinished.
+    The rollback config applies while a rollback is unfinished. A service with anonymous volumes is always updated
+    stop-first, because two tasks must not share one.
     """
     restores_release = service.rollout.update.restores_release and _has_rollback_config(service)
     is_rollback = was_rolled_back(service) or restores_release
-    return service.spec.rollback if is_rollback and has_unfinished_update(service) else service.spec.update
+    config = service.spec.rollback if is_rollback and has_unfinished_update(service) else service.spec.update
+    if service.has_anonymous_volumes and config.order == UPDATE_ORDER_START_FIRST:
+        config = copy.copy(config)
+        config.order = UPDATE_ORDER_STOP_FIRST
+    return config
 
 
 def _has_rollback_config(service: Service) -> bool:

@@ -229,7 +229,12 @@ def volumes_by_target(task: objects.Task, declared: Iterable[str], node: NodeFac
             found[target] = expand(mount.source, task, node)
         else:
             found.pop(target, None)  # Another kind of mount takes the place of the image's volume.
-    return {target: name or anonymous_name(container_key(task), target) for target, name in found.items()}
+    return {target: name or anonymous_volume(task, target) for target, name in found.items()}
+
+
+def anonymous_volume(task: objects.Task, target: str) -> str:
+    """Returns the name of a task's anonymous volume at a path: the one that its replica keeps, or else a new one."""
+    return task.anonymous_volumes.get(target) or anonymous_name(container_key(task), target)
 
 
 def hostname_problem(name: str) -> str:

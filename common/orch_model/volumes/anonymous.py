@@ -1,4 +1,4 @@
-"""Derives the names of anonymous volumes from their container and mount path, so they need not be stored."""
+"""Derives the names of anonymous volumes from their container and mount path, and says which ones are kept."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ import zlib
 from collections.abc import Mapping
 from typing import Final
 
-from orch_model.volumes.drivers import ANONYMOUS_PREFIX
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
+from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, TaskStatus
 
 #: The label with the team that an anonymous volume was created for. It is set if the volume can outlast its task.
 TEAM_LABEL: Final = "orch.team"
@@ -28,6 +31,22 @@ def anonymous_prefix(key: str) -> str:
 def anonymous_name(key: str, target: str) -> str:
     """Returns the name of a container's anonymous volume at a `mount_path`. See also `volumes_by_target`."""
     return f"{anonymous_prefix(key)}{zlib.crc32(target.encode()):08x}"
+
+
+def covered_paths(container: ContainerSpec) -> set[str]:
+    """Returns the paths at which a container mounts anything but an anonymous volume that a replica could keep."""
+    covered = set()
+    for mount in container.mounts:
+        driver = mount.volume.driver
+        if mount.type != MOUNT_TYPE_VOLUME or mount.source or driver.options or not is_local_driver(driver.name):
+            covered.add(mount_path(mount.target))
+    return covered
+
+
+def kept_volumes(task: Task, status: TaskStatus) -> dict[str, str]:
+    """Returns the names of the anonymous volumes that a task leaves to its replica's next task, by path."""
+    created = {path: anonymous_name(task.id, path) for path in status.anonymous_paths}
+    return created | dict(task.anonymous_volumes)
 
 
 def creator_key(volume: str) -> str:

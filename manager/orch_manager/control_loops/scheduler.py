@@ -16,7 +16,8 @@ from orch_manager.scheduling.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
 from orch_manager.state.reconcile_errors import attempt, replay
-from orch_manager.state.volumes.copies import expected_volumes
+from orch_manager.state.volumes.anonymous import with_replica_volumes
+from orch_manager.state.volumes.copies import expected_volumes, has_mounts
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import STAGED_OBJECTS, Transaction
@@ -51,6 +52,14 @@ def _is_about_to_need_devices(reader: StoreReader, task: Task) -> bool:
     The scheduler skips such a task. It is queued again when the orchestrator changes its desired state.
     """
     return bool(task.spec.container.device_requests) and awaits_start(task) and has_claims(reader, task)
+
+
+def _with_current_volumes(transaction: Transaction, task: Task) -> Task:
+    """Updates the anonymous volumes of a pending task, because its replica may have lost some since its creation."""
+    current = with_replica_volumes(transaction, task)
+    if current is not task:
+        transaction.stage(current)
+    return current
 
 
 class Scheduler:
@@ -170,7 +179,7 @@ class Scheduler:
             before[task_id] = self._pending.pop(task_id)
             task = transaction.get(Task, task_id)
             if task is not None and not _is_about_to_need_devices(transaction, task):
-                chosen.append(task)
+                chosen.append(_with_current_volumes(transaction, task))
                 if not is_touched:
                     added += 1
                     added_bytes += task.ByteSize()
@@ -203,7 +212,7 @@ class Scheduler:
             if task.id not in self._unplaced:
                 continue
             # A task's volumes, or the old task that it replaces, can set it apart from the other tasks of its service.
-            if not task.spec.container.mounts and task.service_id not in outcome.being_replaced:
+            if not has_mounts(task) and task.service_id not in outcome.being_replaced:
                 likeness = self._unplaced[task.id] = _equivalence_hash(placement)
                 if likeness == before[task.id]:
                     hopeless[likeness] = task.id in self._crowded_out
@@ -229,7 +238,7 @@ class Scheduler:
             transaction.stage(edited)
             return
         self._unplaced[placement.task.id] = None
-        if placement.task.spec.container.mounts or not depends_only_on_nodes(placement.refusals):
+        if has_mounts(placement.task) or not depends_only_on_nodes(placement.refusals):
             self._crowded_out[placement.task.id] = None
         status = placement.task.status
         unschedulable = not placement.awaits_stop

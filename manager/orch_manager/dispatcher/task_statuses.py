@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from orch_manager.state import job_starts, task_states
+from orch_manager.state.volumes import anonymous
 from orch_manager.state.volumes.copies import has_started, has_unavailable_volume, local_volumes, record_starts
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
@@ -110,13 +111,15 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
             dropped[reason] += 1
         elif old.status != update.status:
             task = _with_status(transaction, old, update.status)
-            if task.is_provisional:
+            if task.is_provisional or task.anonymous_volumes != old.anonymous_volumes:
                 job_starts.confirm_if_due(task)
                 transaction.update(task)
             else:
                 transaction.update_status(old, task)
             if has_started(task) and not has_started(old):
                 started.append(task)
+            if task.status.anonymous_paths and not old.status.anonymous_paths:
+                anonymous.record_new(transaction, task)
     record_starts(transaction, started)
     return dropped
 
@@ -131,6 +134,8 @@ def _with_status(transaction: Transaction, old: Task, reported: TaskStatus) -> T
     status, before = task.status, old.status
     status.CopyFrom(reported)
     _shorten_status(task)
+    if not before.anonymous_paths:  # Only the first report counts, so that a node cannot fill the store with volumes.
+        anonymous.note_reported(task)
     if status.output:
         # The output belongs to the event of the task's end, and is not stored in the task.
         if before.state <= task_states.RUNNING < status.state:

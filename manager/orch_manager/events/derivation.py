@@ -266,6 +266,8 @@ class EventDeriver:
         if must_keep(new.state) and new.state != old.state:
             action = "diverged" if new.state == DIVERGED else COPY_ORPHANED
             yield _Fact(WARNING, action, f"its copy on {node} may have data that no other has")
+        if new.left_because and not old.left_because:
+            yield _Fact(WARNING, "left behind", f"{new.left_because}, which stays on {node} until orch volume prune")
         yield from self._standby_facts(old.standby, new.standby)
 
     def _standby_facts(self, old: VolumeStandby, new: VolumeStandby) -> Iterator[_Fact]:

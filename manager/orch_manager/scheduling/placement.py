@@ -28,7 +28,7 @@ from orch_manager.scheduling.nodes import NodeInfo, NodeSet
 from orch_manager.scheduling.volume_affinity import Affinities, Affinity
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import attempt
-from orch_manager.state.volumes.copies import local_volumes, volume_sources
+from orch_manager.state.volumes.copies import has_mounts, local_volumes, volume_sources
 from orch_model.services.constraints import preference_value
 from orch_model.services.modes import slot_of
 from orch_model.services.standalone_runs import awaits_start, pinned_node_ids
@@ -149,6 +149,7 @@ def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
 def _copy_volume_fields(task: Task, placed: Task) -> None:
     """Copies to `placed` the fields of a task that decide the names of its volumes and which replica owns them."""
     placed.spec.container.mounts.extend(task.spec.container.mounts)
+    placed.anonymous_volumes.update(task.anonymous_volumes)
     placed.service_name = task.service_name
     placed.slot = task.slot
     placed.service_labels.update(task.service_labels)
@@ -171,7 +172,7 @@ def _as_placed(task: Task, requirements: Requirements, info: NodeInfo) -> Task:
     if requirements.devices and not awaits_start(task):
         placed.assigned_devices.extend(info.free_devices(requirements.devices)[0])
     placed.endpoint.CopyFrom(task.endpoint)
-    if task.spec.container.mounts:
+    if has_mounts(task):
         _copy_volume_fields(task, placed)
     placed.desired_state = task_states.RUNNING
     placed.status.state = task_states.ASSIGNED
@@ -373,7 +374,11 @@ def _place_all(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementR
         key = (task.service_id, task.spec_version, task.spec.placement.SerializeToString(), task.node_id)
         groups.setdefault(key, []).append(task)
     # Tasks with volumes have the least choice, so they go first.
-    stateful = [key for key, group in groups.items() if attempt(group[0], volume_sources, group[0].spec)]
+    stateful = [
+        key
+        for key, group in groups.items()
+        if attempt(group[0], volume_sources, group[0].spec) or any(task.anonymous_volumes for task in group)
+    ]
     for key in sorted(stateful, key=lambda key: _choice_of_nodes(groups[key][0])):
         attempt(groups[key][0], _place_with_volumes, groups.pop(key), nodes, now_ms, outcome)
     for group in groups.values():

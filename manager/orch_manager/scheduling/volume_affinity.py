@@ -168,7 +168,9 @@ class Affinities:
         lost = ""
         for volume in self._volumes:
             own = self._nodes.volumes.own_node(volume, task)
-            if own in self._nodes.infos and (self._follows_data or self._follows_transfer(task, volume, own)):
+            # A task has the name of an anonymous volume only if it needs the data, even with `x-orch.volume: any`.
+            is_tied = self._follows_data or volume in task.anonymous_volumes.values()
+            if own in self._nodes.infos and (is_tied or self._follows_transfer(task, volume, own)):
                 needs.append((volume, frozenset({own})))
                 is_own = True
             elif self._follows_data and (copy := self._lost.get(volume)):
@@ -421,4 +423,6 @@ class Affinities:
             advice = f"run the container there: orch run --node {node} ...; or use orch volume export or {move}"
             return f"the data of volume {', '.join(volumes)} is on {node}; {advice}"
         leave = "" if is_standalone(task) or saved else "; to start elsewhere without it, set x-orch.volume: any"
+        if all(volume in task.anonymous_volumes.values() for volume in volumes):
+            leave = "; to start elsewhere without it: orch deploy --renew-anon-volumes"
         return f"{waiting} ({reason}); to move the data: {move}{leave}"

@@ -29,6 +29,12 @@ from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_manager.releases.service_phases import retry_if_unwell
 from orch_manager.stacks import pruning
+from orch_manager.stacks.anonymous_volumes import (
+    anonymous_paths,
+    anonymous_volume_warnings,
+    compose_difference,
+    keeps_anonymous_volumes,
+)
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
 from orch_manager.stacks.finished_services import note_exit_differences
@@ -45,6 +51,7 @@ from orch_manager.stacks.volume_warnings import two_writers
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
+from orch_manager.state.volumes.anonymous import as_given_up, service_copies
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -177,6 +184,7 @@ class DeploymentPlanner:
                 self._restore_as_completed(member.spec, member.current)
             else:
                 self._service(member.spec, member.current)
+            self._describe_anonymous_volumes(member.spec)
             name = member.spec.annotations.name
             if name in self._replaced and name in stop_first_reasons:
                 change = self._result.changes[-1]
@@ -190,6 +198,12 @@ class DeploymentPlanner:
             self._adopt_counts()
         written = {item.id for item in (*self._result.updates, *self._same_spec_updates)}
         self._same_spec_updates += [service for service in self._informed if service.id not in written]
+
+    def _describe_anonymous_volumes(self, spec: ServiceSpec) -> None:
+        paths = anonymous_paths(self._reader, spec, self._image_volumes)
+        if paths:
+            self._result.changes[-1].compose_differences.append(compose_difference(paths))
+        self._result.warnings += anonymous_volume_warnings(self._reader, spec, paths)
 
     def _wait_for_migrations(self) -> None:
         """Makes the written services wait for the migrations that are still running, and says so in the plan."""
@@ -313,6 +327,8 @@ class DeploymentPlanner:
             release.restored_release = self._restored.number
             release.request_id = self._request.request_id
             release.message = f"rollback to release {self._restored.number}"
+        if self._request.renew_anonymous_volumes:
+            release.request_id = self._request.request_id  # A retry must not give the new volumes up too.
         self._result.release = number + 1
         if self._stack is None:
             stack = Stack(id=self._result.stack_id, current=release, team=self._team)
@@ -395,7 +411,10 @@ class DeploymentPlanner:
         # A rollback gets here with completed work only if --run-jobs is set. A job then gets a new run, but a one-shot
         # task needs a restart.
         repeats_one_shot = self._is_restored_work(spec, current) and not is_job(current) and not self._is_retry
-        if repeats_one_shot or restarts_with(spec.depends_on, self._replaced):
+        renews = self._request.renew_anonymous_volumes and not self._is_retry
+        renewed = service_copies(self._reader, name_of(current)) if renews else []
+        self._result.updates += [as_given_up(self._reader, copy) for copy in renewed]
+        if repeats_one_shot or renewed or restarts_with(spec.depends_on, self._replaced):
             spec.task.force_update += 1
         if current.is_pending_removal:
             self._take_back(current, spec)
@@ -452,6 +471,7 @@ class DeploymentPlanner:
             team=self._team,
             stopped_since_unix_ms=self._inherited_stop_ms,
         )
+        new.keeps_anonymous_volumes = keeps_anonymous_volumes(spec)
         start_waiting(new, self._now_ms)
         self._result.creates.append(new)
         self._result.note(ChangeKind.CHANGE_KIND_CREATE, new, route_changes(None, spec))

@@ -20,6 +20,7 @@ from orch_manager.scheduling.placement import Placement, place
 from orch_manager.scheduling.pods import place_pod
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
+from orch_manager.state.volumes.anonymous import with_replica_volumes
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
@@ -43,7 +44,7 @@ def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, N
     return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 
-def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now_ms: int) -> Task:
+def _new_task(reader: StoreReader, service: Service, slot: Slot, now_ms: int) -> Task:
     """Returns a simulated new task for a slot, with the ports and networks that the allocator would fill in.
 
     The scheduler reads those fields.
@@ -51,9 +52,9 @@ def _new_task(service: Service, slot: Slot, networks: Mapping[str, Network], now
     task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=now_ms)
     task.endpoint.ports.extend(service.spec.endpoint.ports)
     for attachment in task.spec.networks:
-        if network := networks.get(attachment.target):
+        if network := reader.get(Network, attachment.target):
             task.networks.add(network_id=network.id, needs=features.required_features(network.spec))
-    return task
+    return with_replica_volumes(reader, task)
 
 
 def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
@@ -75,10 +76,10 @@ def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:
 class _Rollout:
     """The simulated rollout of one service: the tasks that it has yet to create, replace and place."""
 
-    def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
+    def __init__(self, context: ServiceContext, nodes: NodeSet, reader: StoreReader) -> None:
         self._context = context
         self._nodes = nodes
-        self._networks = networks
+        self._reader = reader
         self._config = effective_config(context.service)
         self._plan = PlacementPlan(service_name=context.service.spec.annotations.name)
         self._plan.stops_at_canary = has_canary(context.service)
@@ -138,7 +139,7 @@ class _Rollout:
             self._leaving[slot] = self._plan.leaving.add(slot=task.slot, node=node, is_replaced=is_replaced)
 
     def _new_task(self, slot: Slot) -> Task:
-        return _new_task(self._context.service, slot, self._networks, self._context.now_ms)
+        return _new_task(self._reader, self._context.service, slot, self._context.now_ms)
 
     def _stop_old(self, slot: Slot) -> None:
         for task in self._old.pop(slot, ()):
@@ -197,8 +198,8 @@ class _Rollout:
 class _JobRollout(_Rollout):
     """The simulated run of a job. Each batch of tasks completes and frees its resources before the next starts."""
 
-    def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
-        super().__init__(context, nodes, networks)
+    def __init__(self, context: ServiceContext, nodes: NodeSet, reader: StoreReader) -> None:
+        super().__init__(context, nodes, reader)
         due = jobs.due_slots(context, current_run(context.service, context.tasks))
         self._queue = deque(slot for slot in due if slot not in self._pending)
         self._batch = list(context.tasks)
@@ -238,13 +239,11 @@ class DryRun:
         services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
         for service in services.values():
             nodes.volumes.put_service(service.id, service)
-        networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):
             # Stopping tasks are left out, because they are about to free their resources.
             if task_states.should_run(task) or task_states.is_terminal(task):
                 nodes.put_task(task, now_ms)
-        self._networks = networks
-        after = PendingState(reader)
+        self._after = after = PendingState(reader)
         for item in written:
             after.set(type(item), item.id, item)
         nodes.volumes.read_policies_from(after)
@@ -265,7 +264,7 @@ class DryRun:
                     nodes.drop_task(task.id)
             else:
                 rollout = _JobRollout if is_job(service) else _Rollout
-                self._rollouts[service.id] = rollout(slots.without_stable_tasks(context), nodes, networks)
+                self._rollouts[service.id] = rollout(slots.without_stable_tasks(context), nodes, after)
 
     def _run(self) -> None:
         active = list(self._rollouts)
@@ -291,7 +290,7 @@ class DryRun:
                 continue  # The task was already placed with another member of its pod.
             members = self._pods[task.service_id]
             slot = slot_of(task)
-            pod = [_new_task(member, slot, self._networks, self._now_ms) for member in members]
+            pod = [_new_task(self._after, member, slot, self._now_ms) for member in members]
             for new in pod:
                 for task_id in (new.id, *self._old_ids[new.service_id, slot]):
                     self._nodes.drop_task(task_id)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.stacks.anonymous_volumes import keeps_anonymous_volumes
 from orch_manager.stacks.images import Pin, in_batches, read_config_on_nodes, resolve_in_registry
 from orch_manager.stacks.update_defaults import ImageVolumes, needed_services, outgoing_containers, takes_traffic
 from orch_manager.store.tables import StoreReader
@@ -23,20 +24,23 @@ _Credentials = Callable[[str], RegistryLogin | None]
 
 
 def images_to_read(reader: StoreReader, specs: Sequence[ServiceSpec], pins: Mapping[str, Pin]) -> dict[str, str]:
-    """Returns the images whose volumes decide about the defaults of a stack's services, for `read_image_volumes`."""
+    """Returns the images whose volumes matter to a stack's update defaults or to its plan, for `read_image_volumes`."""
     needed = needed_services(specs)
     targets = {sidecar_target(spec.task) for spec in specs}
     images: dict[str, str] = {}
     for spec in specs:
         container, name = spec.task.container, spec.annotations.name
         is_in_pod = name in targets or sidecar_target(spec.task)
-        if written_mounts(container) or not (is_in_pod or takes_traffic(spec, needed)):
-            continue
-        for current in reader.find(Service, name=name):
-            for old in (current.spec.task.container, *outgoing_containers(reader, current)):
-                images.setdefault(old.image_digest, "")
         # The specs of a rollback already contain their pins.
         digest = pins[container.image].digest if container.image in pins else container.image_digest
+        stored = reader.find(Service, name=name)
+        running = {service.spec.task.container.image_digest for service in stored}
+        if not written_mounts(container) and (is_in_pod or takes_traffic(spec, needed)):
+            for current in stored:
+                for old in (current.spec.task.container, *outgoing_containers(reader, current)):
+                    images.setdefault(old.image_digest, "")
+        elif digest in running or not keeps_anonymous_volumes(spec):
+            continue  # The plan knows the anonymous volumes of a running image from their records.
         images.setdefault(digest, "" if container.pull_policy == "never" else container.image)
     return images
 

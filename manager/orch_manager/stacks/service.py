@@ -23,6 +23,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.releases.migrations import awaited_migration_tasks
 from orch_manager.scheduling.data_safety.writes import data_warnings
+from orch_manager.stacks.anonymous_volumes import keep_from_now_on
 from orch_manager.stacks.deploy import DeploymentPlanner
 from orch_manager.stacks.dry_run import DryRun
 from orch_manager.stacks.image_volumes import images_to_read, read_image_volumes
@@ -123,6 +124,7 @@ class StackApi:
                 transaction.update(item)
             for item in deployment.creates:
                 transaction.create(item)
+            keep_from_now_on(transaction, request.spec)
             if request.force:
                 for task in awaited_migration_tasks(transaction, deployment.stack_id):
                     set_desired(transaction, SetDesired(task, TASK_STATE_SHUTDOWN, "stopped by a forced deploy"))

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from orch_manager.state.owners import owner_by_name, stack_label
 from orch_manager.state.queries import name_of
+from orch_manager.state.volumes.anonymous import as_given_up
 from orch_manager.state.volumes.copies import LOST, copies_of, node_name
 from orch_manager.state.volumes.stacks import declarations
 from orch_manager.store.tables import StoreReader
@@ -30,7 +31,7 @@ def stack_volumes(reader: StoreReader, stack: str, listing: Sequence[NodeRespons
     by_name: dict[str, dict[str, LocalVolume]] = {}
     for response in listing:
         for copy in response.result.volume_list.volumes:
-            if VOLUME_NAME.match(copy.name) and not creator_key(copy.name):
+            if VOLUME_NAME.match(copy.name):
                 by_name.setdefault(copy.name, {})[response.node_id] = copy
     rules = _Rules(reader, stack)
     found = [each for name, copies in by_name.items() for each in rules.decide(name, copies)]
@@ -56,6 +57,8 @@ class _Rules:
         `copies` is keyed by node ID. An entry without a `keep_reason` or an `obstacle` may be deleted.
         """
         original = restored_name(volume)
+        if creator_key(volume) and self._name not in self._recorded_stacks(volume):
+            return
         is_on_record = bool(self._declared.certain(original)) or self._name in self._recorded_stacks(original)
         # A node may lie about labels, so a stack label counts only for the copy that has it.
         concerned = [node_id for node_id, copy in copies.items() if is_on_record or _creator(copy) == self._name]
@@ -73,7 +76,9 @@ class _Rules:
     def _recorded_stacks(self, volume: str) -> set[str]:
         """Returns the names of the stacks that a volume belongs or belonged to, according to the store."""
         stacks = {stack_label(record.spec) for record in self._reader.find(Volume, name=volume)}
-        return stacks.union(copy.left_by.stack for copy in copies_of(self._reader, volume)) - {""}
+        for copy in copies_of(self._reader, volume):
+            stacks.add(as_given_up(self._reader, copy).left_by.stack if copy.anonymous_path else copy.left_by.stack)
+        return stacks - {""}
 
     def _is_external(self, volume: str) -> bool:
         if not all(self._declared.possible(volume)):
@@ -93,7 +98,7 @@ class _Rules:
         if reasons := self._reasons.possible(volume):
             return reasons[0]
         owner = owner_by_name(self._reader, Volume, volume)
-        if owner != owner_by_name(self._reader, Stack, self._name):
+        if not creator_key(volume) and owner != owner_by_name(self._reader, Stack, self._name):
             return f"it belongs to {describe_owner(owner)}"
         return ""
 
@@ -108,7 +113,7 @@ class _Rules:
         if any(copy.left_by.is_shared for copy in copies_of(self._reader, volume)):
             return "it has data of another stack"
         # An import or a restore sets no stack label, so a volume that is named after the stack does not need one.
-        if "" in creators and not volume.startswith(f"{self._name}_"):
+        if "" in creators and not creator_key(volume) and not volume.startswith(f"{self._name}_"):
             return "the stack did not create it"
         return ""
 

@@ -227,6 +227,7 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int) -> Task
         desired_state=RUNNING,
         stack_id=service.stack_id,
         team=service.team,
+        keeps_anonymous_volumes=service.keeps_anonymous_volumes,
         job_iteration=service.spec_version if is_job(service) else None,
     )
     set_status(task, NEW, "created", now_ms=now_ms)

@@ -157,6 +157,8 @@ class VolumeCalls:
             locked = {copy.volume for copy in locked_copies(self._store)}
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
             call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | locked | kept
+            copies = (copy for node in nodes for copy in self._store.find(VolumeCopy, node_id=node.id))
+            call.volume_prune.keep.extend(copy.volume for copy in copies if copy.anonymous_path)
             on_btrfs = self._store.find(VolumeCopy, btrfs=True)
             call.volume_prune.keep.extend(copy.volume for copy in on_btrfs if copy.standby.snapshot_id)
         if call.HasField("volume_remove"):

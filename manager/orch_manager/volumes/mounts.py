@@ -7,13 +7,16 @@ from collections.abc import Collection, Iterator, Sequence
 from orch_manager.scheduling.data_safety.copies import dependent_tasks
 from orch_manager.state import task_states
 from orch_manager.state.pods import member_examples
+from orch_manager.state.volumes.anonymous import leave_behind, replica_copies, with_replica_volumes
 from orch_manager.state.volumes.copies import (
     CURRENT,
     copy_on,
     local_volumes,
+    named_volumes,
     new_copy,
 )
 from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.groups import volume_group
 from orch_model.services.modes import is_standalone
 from orch_model.services.task_counts import is_on_node
@@ -50,7 +53,7 @@ def unplaced_tasks(reader: StoreReader, volumes: Collection[str]) -> list[Task]:
 
 
 def _tasks_with_mounts(reader: StoreReader) -> Iterator[Task]:
-    services = (service for service in reader.all(Service) if service.spec.task.container.mounts)
+    services = (each for each in reader.all(Service) if each.spec.task.container.mounts or each.has_anonymous_volumes)
     return (task for service in services for task in reader.find(Task, service_id=service.id))
 
 
@@ -74,7 +77,8 @@ def writers(reader: StoreReader, volume: str, node_id: str) -> list[Task]:
 def writes(task: Task, volume: str) -> bool:
     """Returns whether a task has a writable mount of a volume."""
     sources = (mount.source for mount in task.spec.container.mounts if not mount.read_only)
-    return any(expand(source, task, NodeFacts("", "")) == volume for source in sources)
+    named = {expand(source, task, NodeFacts("", "")) for source in sources}
+    return volume in named or volume in task.anonymous_volumes.values()
 
 
 def has_file_system(reader: StoreReader, volume: str) -> bool:
@@ -92,7 +96,7 @@ def dependents(reader: StoreReader, volumes: Collection[str], node_id: str) -> l
         found.setdefault((task.service_name, task.slot), task)
     for task in list(found.values()):
         for member in member_examples(reader, task):
-            found.setdefault((member.service_name, member.slot), member)
+            found.setdefault((member.service_name, member.slot), with_replica_volumes(reader, member))
     return list(found.values())
 
 
@@ -123,8 +127,20 @@ def volumes_to_move(reader: StoreReader, volume: str, node_id: str) -> tuple[str
 
 def other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> list[str]:
     """Returns the further volumes that are mounted by the tasks that need a node's copies, or by their pods."""
-    needed = {name for task in dependents(reader, volumes, node_id) for name in local_volumes(task)}
+    needed = {name for task in dependents(reader, volumes, node_id) for name in named_volumes(task)}
     return sorted(needed.difference(volumes))
+
+
+def leave_anonymous_volumes(transaction: Transaction, volumes: Sequence[str], node_id: str) -> None:
+    """Gives up the anonymous volumes that stay on a node while the other volumes of their replicas leave it.
+
+    A move takes them along, but a failover or a restore cannot.
+    """
+    for task in dependents(transaction, volumes, node_id):
+        if task.slot and not set(named_volumes(task)).isdisjoint(volumes):
+            for member in member_examples(transaction, task):
+                copies = (copy for copy in replica_copies(transaction, member) if copy.node_id == node_id)
+                leave_behind(transaction, [copy for copy in copies if copy.volume not in volumes], "has left its node")
 
 
 def is_bound_to_node(reader: StoreReader, volume: str, node_id: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -134,7 +134,7 @@ class ScriptedPreparer:
         """Records the call."""
         self.detached += 1
 
-    async def release(self, _task: objects.Task) -> None:
+    async def release(self, _task: objects.Task, _kept_volumes: Collection[str] = ()) -> None:
         """Records the call."""
         self.released += 1
 

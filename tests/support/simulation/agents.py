@@ -20,6 +20,7 @@ from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_model.services.readiness import has_own_ports, overdue_error, target_ports
+from orch_model.volumes.anonymous import covered_paths
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AssignmentAction, AssignmentSet, Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.node_pb2 import (
@@ -401,6 +402,11 @@ class SimulatedAgent:
         status = TaskStatus(state=local.state, timestamp_unix_ms=now_ms, message=message)
         status.container.started_at_unix_ms = local.started_ms
         status.subvolumes.extend(local.task.btrfs_volumes)
+        if local.task.keeps_anonymous_volumes and local.state >= task_states.READY:
+            container = local.task.spec.container
+            paths = {*self.behaviour.image_volumes.get(container.image, ())}
+            paths.update(mount.target for mount in container.mounts)
+            status.anonymous_paths.extend(sorted(paths - covered_paths(container)))
         status.listening_ports.extend(sorted(local.listening_ports))
         status.closed_ports.extend(sorted(local.closed_ports))
         return status

@@ -21,7 +21,7 @@ from orch_model.access.task_access import is_api_socket
 from orch_model.labels import DIRECTORY_LABEL
 from orch_model.services.container_settings import tmpfs_option
 from orch_model.services.modes import is_standalone
-from orch_model.templates.placeholders import NodeFacts, container_key, expand, volumes_by_target
+from orch_model.templates.placeholders import NodeFacts, anonymous_volume, container_key, expand, volumes_by_target
 from orch_model.volumes.anonymous import TEAM_LABEL, anonymous_name, creator_key, is_anonymous_of
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import defaults
@@ -130,7 +130,7 @@ def build_mounts(
                 mounts[target] = _bind_part(str(mounted[mount.target]), mount.image.subpath, target, read_only=True)
             case types.MOUNT_TYPE_VOLUME:
                 if not source:
-                    source = anonymous_name(container_key(task), target)
+                    source = anonymous_volume(task, target)
                 if mount.target not in mounted:
                     _check_copy(volumes, source, task, node)
                 mounts[target] = volume(mount, source, target, point=mounted.get(mount.target))
@@ -141,6 +141,7 @@ def build_mounts(
                 )
     for target, source in volumes_by_target(task, image.config.volumes, node).items():
         if target not in mounts:
+            _check_copy(volumes, source, task, node)
             mounts[target] = volume(types.Mount(), source, target)
     return tuple(mounts[target] for target in sorted(mounts))
 
@@ -202,8 +203,7 @@ def _volume(
     labels = dict(mount.volume.labels)
     if not mount.source:
         labels[ANONYMOUS_LABEL] = ""
-    # The anonymous volumes of a service are removed with their task.
-    is_kept = bool(mount.source) or is_standalone(task)
+    is_kept = bool(mount.source) or is_standalone(task) or task.keeps_anonymous_volumes
     if creator_key(name):
         # This label decides which team's quota counts the volume, so a spec must not set it.
         labels.pop(TEAM_LABEL, None)

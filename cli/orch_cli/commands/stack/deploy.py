@@ -53,6 +53,9 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
         "--with-registry-auth", action="store_true", help="send the local docker login credentials to the nodes"
     )
     parser.add_argument(
+        "-V", "--renew-anon-volumes", action="store_true", help="restart services with new, empty anonymous volumes"
+    )
+    parser.add_argument(
         "--resolve-image",
         choices=("always", "changed", "never"),
         default="always",
@@ -135,6 +138,7 @@ def _options(arguments: argparse.Namespace) -> dict[str, Any]:
         "build": arguments.build,
         "resolve_image": arguments.resolve_image,
         "registry_auth": arguments.with_registry_auth,
+        "renew_anon_volumes": arguments.renew_anon_volumes,
     }
 
 

@@ -11,6 +11,7 @@ from orch_manager.scheduling.data_safety.copies import is_lost_with_node
 from orch_manager.state import task_states
 from orch_manager.state.objects import find_ingress, kept_secret_ids, referenced_ids, used_ids
 from orch_manager.state.reconcile_errors import attempt, tolerate
+from orch_manager.state.volumes.anonymous import as_given_up
 from orch_manager.state.volumes.copies import LOST, as_lost, predecessors_after_loss, without_service
 from orch_manager.state.volumes.stacks import copies_left_by
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -71,6 +72,8 @@ class RemovalLoop:
             self._dirty |= is_obsolete(new)
         elif kind is Node and new is None and isinstance(old, Node):
             self._removed_nodes[object_id] = old.description.hostname or object_id
+        elif isinstance(old, VolumeCopy) and isinstance(new, VolumeCopy) and old.state == LOST != new.state:
+            self._removed_nodes[new.node_id] = new.node_name  # A lost anonymous volume was given up.
 
     def has_work(self) -> bool:
         """Returns whether anything may be ready for deletion."""
@@ -215,11 +218,14 @@ class RemovalLoop:
 def _leave_copies(transaction: Transaction, service: Service) -> bool:
     """Removes a deleted service from the records of the volume copies that it shared with other services.
 
+    Its anonymous volumes are given up.
+
     Returns False if the transaction is too full for all the changes.
     """
     name = service.spec.annotations.name
     for copy in transaction.find(VolumeCopy, service_name=name):
-        if (edited := without_service(copy, name)) != copy:
+        edited = as_given_up(transaction, copy) if copy.anonymous_path else without_service(copy, name)
+        if edited != copy:
             if not transaction.has_room():
                 return False
             transaction.stage(edited)

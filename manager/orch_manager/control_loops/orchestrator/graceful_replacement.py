@@ -47,7 +47,7 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
     starts_first = drains_start_first(context)
     if not starts_first and not _keeps_last_task(spec):
         return {}
-    if is_global(context.service) or stays_with_volumes(spec.task):
+    if is_global(context.service) or stays_with_volumes(spec.task) or context.service.has_anonymous_volumes:
         return {}  # no replacement can run on another node
     serving = serving_tasks(context)
     policy = spec.task.restart

@@ -473,7 +473,7 @@ def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
     Slots without a running task go first, then outdated slots, then slots on the most crowded nodes, with the highest
     slot number first. Canaries are left out. A service that stays with its volumes simply loses its highest slots.
     """
-    if stays_with_volumes(slots.spec.task):
+    if stays_with_volumes(slots.spec.task) or slots.service.has_anonymous_volumes:
         # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
         return sorted(occupied, reverse=True)
     if slots.new_revision_slots and not _is_paused(slots):

@@ -73,7 +73,8 @@ def _was_failing_when_lost(task: Task, context: ServiceContext) -> bool:
     Its slot is down until the volumes have failed over. A second attempt on the standby would prolong that outage.
     """
     was_failing = not task.running_since_unix_ms and task.status.health.failing_streak > 0
-    if not was_failing or not stays_with_volumes(task.spec) or task_states.should_run(task):
+    has_data = task.anonymous_volumes or stays_with_volumes(task.spec)
+    if not was_failing or not has_data or task_states.should_run(task):
         return False
     is_recent = task.meta.created_at_unix_ms >= context.service.rollout.update.started_at_unix_ms
     return is_recent and not task_states.node_is_up(context.nodes.get(task.node_id))

@@ -19,6 +19,7 @@ from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volu
 from orch_manager.releases.rollback import with_automatic_rollback
 from orch_manager.releases.stack_releases import mark_undone, service_declaration
 from orch_manager.state import job_starts, task_states
+from orch_manager.state.volumes.anonymous import give_up_unmounted, with_replica_volumes
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone
@@ -105,7 +106,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
         if old := task_states.newest(earlier):
             task_states.pin_to_files(task, earlier)
             carry_over(old, task, is_restart=bool(action.not_before_ms))
-    transaction.stage(task)
+    transaction.stage(with_replica_volumes(transaction, task))
 
 
 def _set_graceful_replacement(transaction: Transaction, action: SetGracefulReplacement) -> None:
@@ -171,6 +172,8 @@ def write_update_state(transaction: Transaction, service: Service, change: Updat
     if change.canary is not None:
         update.canary = change.canary
     transaction.stage(edited)
+    if change.step is UpdateStep.COMPLETE and edited.has_anonymous_volumes:
+        give_up_unmounted(transaction, edited)
 
 
 def _roll_back(transaction: Transaction, main: Service, sidecars: list[Service], message: str) -> Service:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator
 
 from orch_manager.scheduling.data_safety.survey import Survey, may_run, needs_its_data, serving_revisions
 from orch_manager.state import queries, task_states
+from orch_manager.state.volumes.anonymous import is_replaceable, with_replica_volumes
 from orch_manager.state.volumes.copies import CURRENT, copies_of, copy_on, local_volumes, volume_sources
 from orch_manager.state.volumes.protection import is_volume_protected
 from orch_manager.store.schema import copy_of
@@ -83,8 +84,12 @@ def _owners(reader: StoreReader, copy: VolumeCopy, skipped: Collection[tuple[str
             for slot in entry.slots:
                 if (entry.service_name, slot) in skipped:
                     continue
-                example = task_states.new_task(service, slot, task_id="", now_ms=0)
-                if copy.volume in local_volumes(example):
+                example = with_replica_volumes(reader, task_states.new_task(service, slot, task_id="", now_ms=0))
+                if copy.anonymous_path and not slot:
+                    example.anonymous_volumes[copy.anonymous_path] = copy.volume
+                # The anonymous volumes of a slot that was scaled away are not worth waiting for.
+                is_spare = copy.anonymous_path and slot and not may_run(reader, service, slot)
+                if copy.volume in local_volumes(example) and not is_spare:
                     yield example
 
 
@@ -96,8 +101,14 @@ def is_lost_with_node(reader: StoreReader, copy: VolumeCopy) -> bool:
     """
     if copy.state != CURRENT or copy.volume.startswith(ORPHAN_PREFIX):
         return False
-    if is_volume_protected(reader, copy.volume) or copy.standby.snapshot_id:
-        return True
+    if copy.anonymous_path:
+        services = (reader.get(Service, task.service_id) for task in _owners(reader, copy))
+        return any(service and not service.pending_delete and not is_replaceable(service) for service in services)
+    return is_volume_protected(reader, copy.volume) or bool(copy.standby.snapshot_id) or _is_needed(reader, copy)
+
+
+def _is_needed(reader: StoreReader, copy: VolumeCopy) -> bool:
+    """Returns whether a service depends on the current copy of a named volume that has no backup or standby."""
     current = (each for each in copies_of(reader, copy.volume) if each.state == CURRENT and each.id != copy.id)
     others = [each for each in current if reader.get(Node, each.node_id)]
     if others:

@@ -18,6 +18,7 @@ from orch_manager.scheduling.nodes import NodeSet, host_ports
 from orch_manager.scheduling.volume_affinity import Affinities, Affinity, broken_rule
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
+from orch_manager.state.volumes.anonymous import with_replica_volumes
 from orch_manager.state.volumes.copies import (
     CURRENT,
     copies_of,
@@ -59,7 +60,9 @@ class Replica:
 
 def follows_data(service: Service) -> bool:
     """Returns whether a service's tasks are scheduled onto the nodes that have their local volumes."""
-    return not service.pending_delete and not is_global(service) and stays_with_volumes(service.spec.task)
+    spec = service.spec.task
+    has_anonymous = service.has_anonymous_volumes and not spec.placement.ignore_volume_location
+    return not service.pending_delete and not is_global(service) and (has_anonymous or stays_with_volumes(spec))
 
 
 def serving_revisions(service: Service) -> list[Service]:
@@ -75,7 +78,7 @@ def needs_its_data(service: Service) -> bool:
 
     The stable revision counts too, because a new revision that needs no volumes may still fail.
     """
-    if not any(spec.task.container.mounts for spec in serving_specs(service)):
+    if not service.has_anonymous_volumes and not any(spec.task.container.mounts for spec in serving_specs(service)):
         return False
     return any(map(follows_data, serving_revisions(service)))
 
@@ -171,7 +174,7 @@ class Survey:
     def _starting_alone(self, service: Service, slots: set[int]) -> Iterator[int]:
         """Yields the slots whose volumes all have per-slot names and do not exist yet, so they need no data."""
         task = _example(service, 2)
-        if set(local_volumes(task)).intersection(local_volumes(_example(service, 1))):
+        if service.has_anonymous_volumes or set(local_volumes(task)).intersection(local_volumes(_example(service, 1))):
             return
         for slot in slots:
             task.slot = slot
@@ -188,7 +191,7 @@ class Survey:
         by_volumes: dict[tuple[str, ...], Affinities] = {}
         obstacles: dict[Affinity, Obstacle | None] = {}
         for slot in slots:
-            task = _example(service, slot)
+            task = with_replica_volumes(self._reader, _example(service, slot))
             names = tuple(local_volumes(task))
             if names not in by_volumes:
                 self._load(names)

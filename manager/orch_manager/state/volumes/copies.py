@@ -66,10 +66,20 @@ def stays_with_volumes(spec: TaskSpec) -> bool:
 
 
 def local_volumes(task: Task) -> list[str]:
-    """Returns the sorted names of a task's local volumes whose copies orch tracks, with placeholders expanded."""
+    """Returns the names of a task's `named_volumes`, followed by the anonymous volumes that its replica keeps."""
+    return named_volumes(task) + sorted(task.anonymous_volumes.values())
+
+
+def named_volumes(task: Task) -> list[str]:
+    """Returns the sorted names of a task's `volume_sources`, with placeholders expanded."""
     if not task.spec.container.mounts:
         return []
     return sorted({expand(source, task, NodeFacts("", "")) for source in volume_sources(task.spec)})
+
+
+def has_mounts(task: Task) -> bool:
+    """Returns whether a task may have `local_volumes`. This is a quick check for code that sees many tasks."""
+    return bool(task.spec.container.mounts or task.anonymous_volumes)
 
 
 def is_replica(task: Task) -> bool:
@@ -272,7 +282,7 @@ def record_starts(transaction: Transaction, tasks: Iterable[Task]) -> None:
     """
     edits: dict[str, VolumeCopy] = {}
     for task in tasks:
-        for volume in local_volumes(task):
+        for volume in named_volumes(task):
             key = _copy_id(volume, task.node_id)
             if key not in edits:
                 edits[key] = _editable(transaction, volume, task.node_id)
@@ -436,6 +446,7 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
     lost = lost_copies(transaction, successor.volume)
     if len(lost) == 1:
         successor.is_shared = lost[0].is_shared
+        successor.anonymous_path = lost[0].anonymous_path
         for entry in lost[0].replicas:
             _add_slots(successor, entry.service_name, entry.slots)
     for copy in lost:
@@ -535,6 +546,8 @@ def record_restored(
     new.ClearField("standby")
     new.ClearField("conversion_failure")
     for old in replaced:
+        new.anonymous_path = new.anonymous_path or old.anonymous_path
+        old.ClearField("anonymous_path")
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
         old.state = STALE if is_contained else DIVERGED

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from orch_manager.clock import IdSource
 from orch_manager.state import job_starts, task_states
+from orch_manager.state.volumes import anonymous
 from orch_manager.state.volumes import copies as volume_copies
 from orch_manager.state.volumes.copies import (
     CURRENT,
@@ -25,7 +26,7 @@ from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records
-from orch_manager.volumes.mounts import mounting_tasks, rejected_tasks, unplaced_tasks
+from orch_manager.volumes.mounts import leave_anonymous_volumes, mounting_tasks, rejected_tasks, unplaced_tasks
 from orch_manager.volumes.operations.planning import Plan, check_mounting_tasks, check_replaceable
 from orch_model.backups.repositories import repository_of
 from orch_model.services.constraints import constraints_of, first_violated
@@ -107,7 +108,7 @@ def _replace(transaction: Transaction, task: Task, plan: Plan, new_ids: dict[str
     new.desired_state = task_states.READY
     new.is_provisional = job_starts.has_limited_attempts(new)
     new.expected_volumes.update(dict.fromkeys(plan.volumes, 0))  # even with `x-orch.volume: any`
-    transaction.create(new)
+    transaction.create(anonymous.with_replica_volumes(transaction, new))
     return new.id
 
 
@@ -150,6 +151,8 @@ def switch(
         OrchError: the lock has been lost.
     """
     _advance(transaction, plan, operation_id, Operation.PHASE_SUCCEEDED)
+    if plan.source != plan.target:
+        leave_anonymous_volumes(transaction, plan.volumes, plan.source)
     volume_copies.forget(transaction, plan.source, plan.absent)
     for name in filter(None, plan.kept.values()):
         volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, stale_below=1))

@@ -1,0 +1,73 @@
+"""What a deploy does with the anonymous volumes of its services, and what its plan says about them (decision 123)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_manager.stacks.update_defaults import ImageVolumes
+from orch_manager.state.volumes.anonymous import service_copies, start_keeping
+from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.services.modes import JOB_MODES
+from orch_model.services.update_defaults import as_written
+from orch_model.volumes.anonymous import covered_paths, mount_path
+from orch_model.volumes.drivers import stores_data_on_node
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
+
+
+def keeps_anonymous_volumes(spec: ServiceSpec) -> bool:
+    """Returns whether a service of a stack file keeps its anonymous volumes, as all but jobs and containers do."""
+    return spec.mode.WhichOneof("mode") not in JOB_MODES and not spec.task.HasField("standalone")
+
+
+def keep_from_now_on(transaction: Transaction, stack: StackSpec) -> None:
+    """Makes the services of a deployed stack keep their anonymous volumes, even if Docker's API has created them."""
+    for spec in filter(keeps_anonymous_volumes, stack.services):
+        for service in transaction.find(Service, name=spec.annotations.name):
+            if not service.keeps_anonymous_volumes:
+                start_keeping(transaction, service)
+
+
+def anonymous_paths(reader: StoreReader, spec: ServiceSpec, images: ImageVolumes) -> list[str]:
+    """Returns the paths at which a service will keep anonymous volumes, as far as they are known before it runs."""
+    if not keeps_anonymous_volumes(spec):
+        return []
+    container = spec.task.container
+    declared = images.get(container.image_digest)
+    if declared is None:
+        declared = [copy.anonymous_path for copy in service_copies(reader, spec.annotations.name)]
+    paths = {*declared, *(mount.target for mount in container.mounts)}
+    return sorted(set(map(mount_path, paths)) - covered_paths(container))
+
+
+def compose_difference(paths: list[str]) -> str:
+    """Returns what a plan says about a service that has anonymous volumes at these paths."""
+    return (
+        f"The data in {', '.join(paths)} is in an anonymous volume, which ties each replica to one node and has no "
+        "backup. Mount a named volume there to back the data up, or a tmpfs if it need not be kept."
+    )
+
+
+def anonymous_volume_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
+    """Yields warnings if a service cannot have the update order that it asks for, or a new volume hides its data."""
+    name = spec.annotations.name
+    written = as_written(spec)
+    if paths and UPDATE_ORDER_START_FIRST in (written.update.order, written.rollback.order):
+        yield (
+            f"service {name} is updated stop-first, because two tasks cannot share its anonymous volume at "
+            f"{', '.join(paths)}: for start-first, mount a tmpfs there"
+        )
+    mounts = filter(stores_data_on_node, spec.task.container.mounts)
+    named = {mount_path(mount.target): mount.source for mount in mounts}
+    by_path = {copy.anonymous_path: copy for copy in service_copies(reader, name) if copy.state == CURRENT}
+    for path in sorted(named.keys() & by_path.keys()):
+        old, new = by_path[path], named[path]
+        if not any(copy.state == CURRENT for copy in copies_of(reader, new)):
+            yield (
+                f"volume {new} starts empty, and the data that {name} had in {path} stays on "
+                f"{node_name(reader, old.node_id)}; to copy it after the deploy: "
+                f"orch volume export {old.volume} data.tar && orch volume import --force {new} data.tar"
+            )

@@ -1,0 +1,273 @@
+"""The replicas of a deployed stack keep their anonymous volumes (decision 123)."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+import orch
+from orch_manager.state import task_states
+from orch_manager.state.volumes.copies import LOST, UNUSED
+from orch_model.services.modes import slot_of
+from orch_proto import control_pb2 as control
+from orch_proto.objects_pb2 import Task, VolumeCopy
+from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc.errors import FailedPrecondition
+from support.simulation.node_harness import DOWN_S
+from support.simulation.shop_harness import Cluster, History, deployed, roll_back
+from support.simulation.virtual_time import run
+
+START_FIRST = {"update_config": {"order": "start-first"}, "rollback_config": {"order": "start-first"}}
+
+
+def shop(version: int = 1, others: dict[str, Any] | None = None, **web: Any) -> StackSpec:
+    """Loads a stack file whose service ``web`` has the given keys, and an image with ``VOLUME /data``."""
+    services = {"web": {"image": "redis", "environment": [f"V={version}"], **web}, **(others or {})}
+    document = {"services": services, "volumes": {"data": {}}}
+    return orch.load_stack(io.BytesIO(json.dumps(document).encode()), name="shop").spec
+
+
+def simulate(scenario: Callable[[Cluster], Awaitable[None]], first: StackSpec) -> None:
+    async def main() -> None:
+        async with deployed() as cluster:
+            cluster.behaviour.image_volumes["redis"] = ("/data",)
+            cluster.behaviour.broken_env = "V=0"
+            await cluster.deploy(first)
+            await scenario(cluster)
+
+    run(main())
+
+
+def live(cluster: Cluster) -> list[Task]:
+    return list(filter(task_states.should_run, cluster.store.all(Task)))
+
+
+def mounted(cluster: Cluster) -> dict[tuple[str, object], tuple[str, str]]:
+    """Returns the node and the volume at /data of each running replica that has one."""
+    running = (task for task in live(cluster) if task_states.is_serving(task) and task.anonymous_volumes)
+    return {(task.service_name, slot_of(task)): (task.node_id, task.anonymous_volumes["/data"]) for task in running}
+
+
+def owned(cluster: Cluster) -> set[tuple[str, str]]:
+    return {(copy.node_id, copy.volume) for copy in cluster.store.all(VolumeCopy) if copy.anonymous_path}
+
+
+async def disconnect(cluster: Cluster, node_id: str) -> None:
+    next(agent for agent in cluster.agents if agent.node_id == node_id).connected = False
+    await asyncio.sleep(DOWN_S + 60)
+
+
+async def set_availability(cluster: Cluster, node_id: str, availability: str, *, force: bool = False) -> None:
+    spec = control.Spec(node={"availability": f"NODE_AVAILABILITY_{availability}"})
+    request = control.UpdateRequest(kind=OBJECT_KIND_NODE, id=node_id, spec=spec, force=force)
+    await cluster.manager.control.objects.update(request)
+    await asyncio.sleep(15)
+
+
+SIDECAR = {"side": {"image": "redis", "network_mode": "service:web"}}
+SHAPES: dict[str, tuple[dict[str, Any], int]] = {
+    "one replica": ({}, 1),
+    "declared in the file": ({"image": "box", "volumes": ["/data"]}, 1),
+    "start-first": ({"deploy": {"replicas": 3, **START_FIRST}}, 3),
+    "global": ({"deploy": {"mode": "global", **START_FIRST}}, 3),
+    "any node": ({"x-orch": {"volume": "any"}}, 1),
+    "sidecar": ({"image": "box", "deploy": START_FIRST, "others": SIDECAR}, 1),
+}
+
+
+@pytest.mark.parametrize(("keys", "count"), SHAPES.values(), ids=SHAPES)
+def test_volumes_outlast_updates_crashes_and_rollbacks(keys: dict[str, Any], count: int) -> None:
+    """Each replica keeps its own volume, and never has two tasks at once."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first, history = mounted(cluster), History(cluster)
+        assert len(set(first.values())) == count
+        await cluster.deploy(shop(2, **keys))
+        await asyncio.sleep(60)
+        assert {task.spec.container.env[0] for task in live(cluster) if task.service_name == "shop_web"} == {"V=2"}
+        assert mounted(cluster) == first
+        for agent in cluster.agents:
+            agent.end_programs(task_states.FAILED)
+        await asyncio.sleep(30)
+        assert mounted(cluster) == first
+        await roll_back(cluster)
+        await asyncio.sleep(60)
+        assert mounted(cluster) == first
+        assert owned(cluster) == set(first.values())
+        assert history.most_in_slot == 1
+
+    simulate(scenario, shop(**keys))
+
+
+def test_a_canary_takes_the_place_of_a_single_replica() -> None:
+    """An additional canary would share the volume."""
+    keys: dict[str, Any] = {"x-orch": {"canary": {"replicas": 1}}}
+
+    async def scenario(cluster: Cluster) -> None:
+        first, history = mounted(cluster), History(cluster)
+        await cluster.deploy(shop(2, **keys))
+        assert [task.spec.container.env[0] for task in live(cluster)] == ["V=2"]
+        assert (mounted(cluster), history.most_in_slot) == (first, 1)
+
+    simulate(scenario, shop(**keys))
+
+
+def test_a_restart_without_a_leader_keeps_the_volume() -> None:
+    """The node hands the volume over itself."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        await cluster.stop()
+        for agent in cluster.agents:
+            agent.end_programs(task_states.FAILED)
+        await asyncio.sleep(60)
+        await cluster.start()
+        await asyncio.sleep(15)
+        assert all(task.replaces for task in live(cluster))
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop())
+
+
+@pytest.mark.parametrize("way_out", ["drain", "renew", "remove"])
+def test_a_single_replica_waits_for_its_node(way_out: str) -> None:
+    """It starts elsewhere only when the user gives the data up."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((node_id, volume),) = mounted(cluster).values()
+        await disconnect(cluster, node_id)
+        (waiting,) = live(cluster)
+        assert f"waiting for volume {volume}" in waiting.status.message
+        assert f"orch node drain --force {node_id}" in waiting.status.message
+        if way_out == "drain":
+            await set_availability(cluster, node_id, "DRAIN", force=True)
+        elif way_out == "renew":
+            await cluster.manager.control.stacks.apply(
+                control.ApplyStackRequest(spec=shop(), renew_anonymous_volumes=True)
+            )
+        else:
+            removal = control.RemoveRequest(kind=OBJECT_KIND_NODE, reference=node_id, force=True)
+            await cluster.manager.control.objects.remove(removal)
+            await asyncio.sleep(15)
+            assert [copy.state for copy in cluster.store.all(VolumeCopy)] == [LOST]
+            assert f"orch volume rm {volume}" in live(cluster)[0].status.message
+            call = control.CallNodesRequest(node=node_id, call={"volume_remove": {"name": volume}})
+            await cluster.manager.control.CallNodes(call, None)
+        await asyncio.sleep(120)
+        ((new_node_id, new_volume),) = mounted(cluster).values()
+        assert new_node_id != node_id
+        assert new_volume != volume
+        assert owned(cluster) == {(new_node_id, new_volume)}
+
+    simulate(scenario, shop())
+
+
+@pytest.mark.parametrize("keys", [{"deploy": {"replicas": 3}}, {"x-orch": {"volume": "any"}}])
+def test_a_replaceable_replica_leaves_a_lost_node(keys: dict[str, Any]) -> None:
+    """It gets a new volume, and the old one is left with a warning."""
+
+    async def scenario(cluster: Cluster) -> None:
+        before = mounted(cluster)
+        node_id, volume = before["shop_web", 1]
+        await disconnect(cluster, node_id)
+        after = mounted(cluster)
+        assert after.keys() == before.keys()
+        assert [key for key in after if after[key] != before[key]] == [("shop_web", 1)]
+        assert owned(cluster) == set(after.values())
+        (left,) = cluster.store.find(VolumeCopy, volume=volume)
+        assert (left.state, left.left_by.stack) == (UNUSED, "shop")
+        assert "without its data in /data" in left.left_because
+
+    simulate(scenario, shop(**keys))
+
+
+def test_scaling_down_keeps_volumes_but_blocks_no_drain() -> None:
+    """A drain is refused only for the data of a replica that runs."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        await cluster.deploy(shop(deploy={"replicas": 1}))
+        with pytest.raises(FailedPrecondition, match="it has the data of shop_web"):
+            await set_availability(cluster, first["shop_web", 1][0], "DRAIN")
+        await set_availability(cluster, first["shop_web", 3][0], "DRAIN")
+        await set_availability(cluster, first["shop_web", 3][0], "ACTIVE")
+        await cluster.deploy(shop(deploy={"replicas": 3}))
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop(deploy={"replicas": 3}))
+
+
+def test_a_path_is_given_up_only_when_the_update_succeeds() -> None:
+    """A failed release with a tmpfs returns to the data. A successful one unties the service."""
+    rolls_back = {"update_config": {"failure_action": "rollback"}}
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        await cluster.deploy(shop(0, tmpfs=["/data"], deploy=rolls_back))
+        await asyncio.sleep(120)
+        assert mounted(cluster) == first
+        await cluster.deploy(shop(2, tmpfs=["/data"], deploy=rolls_back))
+        await asyncio.sleep(60)
+        assert not owned(cluster)
+        assert not cluster.web.has_anonymous_volumes
+
+    simulate(scenario, shop(deploy=rolls_back))
+
+
+def test_renewing_replaces_only_the_tasks_with_volumes_and_only_once() -> None:
+    """A retry of the request keeps the new volumes."""
+    spec = shop(others={"plain": {"image": "box"}})
+
+    async def scenario(cluster: Cluster) -> None:
+        first, running = owned(cluster), cluster.running().keys()
+        request = control.ApplyStackRequest(spec=spec, renew_anonymous_volumes=True, request_id="once")
+        renewed = []
+        for _ in range(2):
+            await cluster.manager.control.stacks.apply(request)
+            await asyncio.sleep(30)
+            renewed.append(owned(cluster))
+        assert renewed[0] == renewed[1] == set(mounted(cluster).values()) != first
+        assert len(running & cluster.running().keys()) == 1
+
+    simulate(scenario, spec)
+
+
+def test_a_new_constraint_does_not_cut_a_replica_off_from_its_data() -> None:
+    """The old task keeps running, and the deploy says how to move the volume."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        ((node_id, volume),) = first.values()
+        spec = shop(deploy={"placement": {"constraints": [f"node.id!={node_id}"]}})
+        response = await cluster.manager.control.stacks.apply(control.ApplyStackRequest(spec=spec))
+        assert f"orch volume move {volume}" in " ".join(response.warnings)
+        await asyncio.sleep(30)
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop())
+
+
+def test_the_plan_names_the_data_and_the_remedies() -> None:
+    """It does so for new and for unchanged services, but not for jobs."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async def plan(spec: StackSpec) -> control.PlanStackResponse:
+            return await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=spec))
+
+        others = {"new": {"image": "redis"}, "job": {"image": "redis", "deploy": {"mode": "replicated-job"}}}
+        changes = (await plan(shop(others=others))).changes
+        noted = {change.name for change in changes if "data in /data" in " ".join(change.compose_differences)}
+        assert noted == {"shop_web", "shop_new"}
+        assert "for start-first, mount a tmpfs" in " ".join((await plan(shop(deploy=START_FIRST))).warnings)
+        ((node_id, volume),) = mounted(cluster).values()
+        assert f"orch volume export {volume} " in " ".join((await plan(shop(volumes=["data:/data"]))).warnings)
+        (placement,) = (await plan(shop(2))).placements
+        assert node_id in str(placement)
+
+    simulate(scenario, shop())
