@@ -111,7 +111,7 @@ class Stacks(Objects[Stack]):
         stack: str | os.PathLike[str] | LoadedStack,
         *,
         prune: bool = False,
-        build: bool = False,
+        build: bool = True,
         resolve_image: Literal["always", "changed", "never"] = "always",
         registry_auth: bool = False,
         timeout_s: float = NAMES_AND_PORTS_TIMEOUT_S,
@@ -123,7 +123,7 @@ class Stacks(Objects[Stack]):
         force: bool = False,
         renew_anon_volumes: bool = False,
     ) -> Deployment:
-        """Builds a stack's missing images, then creates or updates the stack in one transaction.
+        """Builds a stack's images, then creates or updates the stack in one transaction.
 
         The call returns before the tasks are running, so pass the result to `wait` or `wait_converged`. If the stack
         needs the name or a port of a removed service, the deploy first waits until that service's tasks have stopped.
@@ -132,8 +132,8 @@ class Stacks(Objects[Stack]):
             stack: the path of a stack file, whose warnings are reported as notices, or the result of `load_stack`.
             prune: remove the stack's services, networks, secrets and configs that are not in the file. Services of
                 inactive profiles are kept.
-            build: also rebuild the images that already exist. Otherwise, an existing image is rebuilt only if one of
-                its base images has changed or is rebuilt.
+            build: build the images of the services that have ``build``, through the build cache. Otherwise, the nodes
+                or a registry must have these images.
             resolve_image: when to resolve image tags to digests.
             registry_auth: send the credentials that ``docker login`` has stored for the stack's registries to the
                 nodes.
@@ -165,7 +165,7 @@ class Stacks(Objects[Stack]):
         request.force = force
         request.renew_anonymous_volumes = renew_anon_volumes
         spec = request.spec
-        builds = await plan_builds(self._connection, loaded.builds, always=build)
+        builds = await plan_builds(self._connection, loaded.builds if build else ())
         if confirm is not None:
             risky = await build_grants(self._connection, [each.build for each in builds])
             if risky and not confirm(risky):
@@ -299,7 +299,7 @@ class Stacks(Objects[Stack]):
         stack: str | os.PathLike[str] | LoadedStack,
         *,
         prune: bool = False,
-        build: bool = False,
+        build: bool = True,
         resolve_image: Literal["always", "changed", "never"] = "always",
         registry_auth: bool = False,
         renew_anon_volumes: bool = False,
@@ -311,7 +311,7 @@ class Stacks(Objects[Stack]):
         replacement = await replace_relative_mounts(self._connection, await self._loaded(stack))
         loaded = replacement.stack
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
-        builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
+        builds = [each.build for each in await plan_builds(self._connection, loaded.builds if build else ())]
         request.renew_anonymous_volumes = renew_anon_volumes
         plan = await self._plan_deploy(request, replacement, builds)
         plan.grants.extend(await build_grants(self._connection, builds))

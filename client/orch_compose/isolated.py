@@ -193,7 +193,7 @@ def _check_services(root: MappingView, spec: StackSpec) -> None:
         container = service.task.container
         if view.has("build"):
             why = f"the service uses the existing image {container.image}"
-            view.warn("build", "the web UI does not build images", why, "to build it, use orch deploy --build")
+            view.warn("build", "the web UI does not build images", why, "to build it, use orch deploy")
         for name, value in view.pairs("environment").items():
             if value is None:
                 view.warn("environment", f"{name} is left out", "the web UI has no variables", "write its value")

@@ -355,37 +355,26 @@ class Images:
                 transport = local or partial(run_through_manager, self._connection, node)
                 return await run_to_end(build, opened, transport, JoinedProgress(on_event))
 
-    async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
-        """Returns the builds that `build_and_deliver` would run, in the order in which it would run them.
-
-        Raises:
-            OrchError: the Dockerfile or a secret of one of these builds is unusable.
-        """
-        return [each.build for each in await plan_builds(self._connection, builds, always=always)]
-
     async def build_and_deliver(
         self,
         builds: Sequence[Build],
         *,
-        always: bool = False,
         on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
     ) -> None:
-        """Builds the images that are missing or out of date, and copies each of them to all ready nodes.
+        """Builds images through the build cache, and copies each of them to the ready nodes that lack it.
 
-        An image is built if no trusted node has it, if its base image has changed, or if it is based on another image
-        that is being built. Builds run in dependency order, as given by their Dockerfiles and named contexts, and each
-        uses exactly the images that the earlier builds have produced. If a delivery to a node fails, the node fetches
-        the image later, when a task needs it.
+        Builds run in dependency order, as given by their Dockerfiles and named contexts, and each uses exactly the
+        images that the earlier builds have produced. If a delivery to a node fails, the node fetches the image later,
+        when a task needs it.
 
         Args:
             builds: the builds, for example those of a stack file. If several name the same image, the first is used.
-            always: also rebuild the images that exist and are up to date.
             on_progress: called with the progress of the builds and deliveries.
 
         Raises:
             OrchError: a build failed, with one of the errors of `build`.
         """
-        ordered = await plan_builds(self._connection, builds, always=always)
+        ordered = await plan_builds(self._connection, builds)
         await run_builds(self._connection, ordered, self.build, on_progress)
 
 

@@ -24,9 +24,8 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         project: The project that the service belongs to.
     """
     node = view.get("build")
-    always = view.text("pull_policy") == "build"
     if isinstance(node, ScalarNode):
-        return Build(_context(node.text, project), image=image, always=always, platforms=_service_platform(view))
+        return Build(_context(node.text, project), image=image, platforms=_service_platform(view))
     if not isinstance(node, MapNode):
         return None
     table = view.view("build")
@@ -54,7 +53,6 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         dockerfile=dockerfile,
         inline=inline,
         tags=tags,
-        always=always,
         secrets=_build_secrets(table, project),
         secret_problems=_secret_problems(table, project),
         agents={name: project.path(path) if path else "" for name, path in table.pairs("ssh").items()},

@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
-from itertools import pairwise
 
 from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile import mount_specs, stages
@@ -30,15 +29,15 @@ class OrderedBuild:
     build: Build
     #: Maps the name of the named context that can replace a base to the `Build.image` of that base.
     bases: Mapping[str, str]
-    #: The `tagged_name` of every image that any of the stack's builds produces.
-    stack_images: frozenset[str]
+    #: The `tagged_name` of each image that the build uses by its tag, and that none of the stack's builds produces.
+    outside_bases: Sequence[str]
 
     def pinned(self, image_ids: Mapping[str, str]) -> Build:
         """Returns a copy of the build in which each base image is pinned to its ID, so no other image can be used.
 
-        `image_ids` maps image names to IDs. A base that is missing there stays unpinned.
+        `image_ids` maps image names to IDs.
         """
-        pins = {context: IMAGE + image_ids[base] for context, base in self.bases.items() if base in image_ids}
+        pins = {context: IMAGE + image_ids[base] for context, base in self.bases.items()}
         return replace(self.build, named={**self.build.named, **pins})
 
 
@@ -122,9 +121,9 @@ def _origins(
 
 
 def order_builds(
-    builds: Sequence[Build], uses: Mapping[str, Mapping[str, str]], wanted: Collection[str]
+    builds: Sequence[Build], uses: Mapping[str, Mapping[str, str]]
 ) -> tuple[list[OrderedBuild], list[tuple[str, str]]]:
-    """Selects the wanted builds and all builds that depend on them, and sorts each after its base images.
+    """Sorts the builds of a stack so that each comes after its base images.
 
     A build that uses its own image as a base gets the previously built image. A dependency cycle is broken in the same
     way, at one of its builds.
@@ -132,7 +131,6 @@ def order_builds(
     Args:
         builds: the builds of a stack, each for a different image.
         uses: the `used_images` of each build, by `Build.image`.
-        wanted: the images that must be built.
 
     Returns:
         The builds in order, and an (image, base) pair for each dependency that was ignored to break a cycle.
@@ -145,19 +143,18 @@ def order_builds(
             producer = producers.get(tagged_name(used), image)
             if producer != image and "@" not in used:  # A digest names a fixed image, whichever image has the tag.
                 own_bases[context] = producer
-    selected = set(wanted)
-    while dependants := {image for image in bases.keys() - selected if selected.intersection(bases[image].values())}:
-        selected |= dependants
-    by_image = {build.image: build for build in builds if build.image in selected}
     broken = []
     while True:
-        graph = {image: sorted(selected.intersection(bases[image].values())) for image in by_image}
         try:
-            order = list(TopologicalSorter(graph).static_order())
+            order = list(TopologicalSorter({image: sorted(bases[image].values()) for image in bases}).static_order())
+            break
         except CycleError as error:
-            # Prefer to break the cycle at a base that is not in `wanted`, because that base already has an image.
-            base, image = min(pairwise(error.args[1]), key=lambda pair: pair[0] in wanted)
+            base, image = error.args[1][:2]
             broken.append((image, base))
             bases[image] = {context: other for context, other in bases[image].items() if other != base}
-        else:
-            return [OrderedBuild(by_image[image], bases[image], frozenset(producers)) for image in order], broken
+    by_image = {build.image: build for build in builds}
+    ordered = []
+    for image in order:
+        tags = {tagged_name(used) for used in uses.get(image, {}).values() if "sha256:" not in used}
+        ordered.append(OrderedBuild(by_image[image], bases[image], sorted(tags - producers.keys())))
+    return ordered, broken

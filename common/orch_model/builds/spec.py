@@ -32,8 +32,6 @@ class Build:
     image: str = ""
     #: Additional names.
     tags: Sequence[str] = ()
-    #: Whether a deploy builds the image even if a node already has it.
-    always: bool = False
     #: An absolute path, or a path in the context. The default is ``Dockerfile`` in the context.
     dockerfile: str = ""
     #: The text of the Dockerfile, used instead of a file.

@@ -67,46 +67,39 @@ def test_a_new_base_rebuilds_an_image_from_git(tmp_path: Path, monkeypatch: pyte
     assert built(fake) == [("shop_base:latest", None), ("shop_app:latest", PINNED)]
 
 
-def test_an_existing_base_is_pinned_too(tmp_path: Path) -> None:
-    """Otherwise ``pull`` would ask a registry for an image that only the cluster has."""
+def test_existing_images_are_built_again(tmp_path: Path) -> None:
+    """The base is pinned, because otherwise ``pull`` would ask a registry for an image that only the cluster has."""
     fake = FakeControl()
-    build(tmp_path, SECRET.replace("secrets: [token]", "pull: true").partition("secrets:")[0], fake, "base")
-    assert built(fake) == [("shop_app:latest", PINNED)]
+    build(tmp_path, SECRET.replace("secrets: [token]", "pull: true").partition("secrets:")[0], fake, "base", "app")
+    assert built(fake) == [("shop_base:latest", None), ("shop_app:latest", PINNED)]
 
 
-def test_an_image_on_an_earlier_base_is_built_once_more(tmp_path: Path) -> None:
-    """A deploy that failed after the base, or ``orch build``, has left it behind."""
-    text = SECRET.replace(", secrets: [token]", "").partition("secrets:")[0]
+@pytest.mark.parametrize(
+    ("context", "message"),
+    [
+        ("gone", "(?s)gone is not a directory.*--no-build"),
+        (".", "(?s)Dockerfile.*--no-build"),
+        ("{dockerfile_inline: FORM x}", "shop_b:latest: Dockerfile:1: unknown instruction"),
+    ],
+)
+def test_an_unusable_source_is_refused_before_any_build(tmp_path: Path, context: str, message: str) -> None:
+    """A pipeline that has only the stack file learns how to deploy the image that it has pushed."""
     fake = FakeControl()
-    build(tmp_path, text, fake)
-    fake.built.clear()
-    assert build(tmp_path, text, fake) == []
-    fake.image_ids["shop_base:latest"] = "sha256:2"
-    assert build(tmp_path, text, fake) == ["shop_app:latest is out of date"]
-    assert build(tmp_path, text, fake) == []
-    assert built(fake) == [("shop_app:latest", {"shop_base": "sha256:2"})]
-
-
-def test_only_a_needed_dockerfile_must_be_usable(tmp_path: Path) -> None:
-    """It is refused before anything is built. An existing image without sources causes a warning."""
-    text = "services: {a: {build: {dockerfile_inline: FROM scratch}}, b: {build: gone}}"
-    fake = FakeControl()
-    with pytest.raises(orch.InvalidArgument, match="gone/Dockerfile"):
-        build(tmp_path, text, fake)
-    with pytest.raises(orch.FailedPrecondition, match="shop_b:latest: Dockerfile:1: unknown instruction"):
-        build(tmp_path, text.replace("gone", "{dockerfile_inline: FORM x}"), fake)
+    with pytest.raises(orch.OrchError, match=message):
+        build(
+            tmp_path,
+            f"services: {{a: {{build: {{dockerfile_inline: FROM scratch}}}}, b: {{build: {context}}}}}",
+            fake,
+            "b",
+        )
     assert not fake.built
-    assert build(tmp_path, text, fake, "b") == ["shop_b:latest is not built again, even if its base changes"]
-    assert build(tmp_path, text, fake) == []
-    assert built(fake) == [("shop_a:latest", None)]
 
 
-def test_a_build_secret_is_needed_only_to_build(tmp_path: Path) -> None:
-    """Its absence refuses a deploy before the first build, and does not refuse one that builds nothing."""
+def test_a_missing_build_secret_is_refused_before_any_build(tmp_path: Path) -> None:
+    """The base, which needs no secret, is not built either."""
     fake = FakeControl()
-    with pytest.raises(orch.InvalidArgument, match=r"shop.yml:5: .* the variable TOKEN is not set"):
+    with pytest.raises(orch.InvalidArgument, match=r"(?s)shop.yml:5: .* the variable TOKEN is not set.*--no-build"):
         build(tmp_path, SECRET, fake, "app")
-    assert build(tmp_path, SECRET, fake, "app", "base") == []
     assert not fake.built
 
 

@@ -61,6 +61,12 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
         default="always",
         help="when to resolve tags to digests: always (default), only if the image's name has changed, or never",
     )
+    parser.add_argument(
+        "--build",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="build the images first (the default), or use those that the nodes or a registry have",
+    )
 
 
 def _add_grant_options(parser: argparse.ArgumentParser) -> None:
@@ -78,7 +84,6 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
     )
-    parser.add_argument("--build", action="store_true", help="build images even if they already exist")
     _add_grant_options(parser)
     parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
     parser.add_argument("--force", action="store_true", help="stop a running migration instead of waiting for it")
@@ -116,9 +121,6 @@ def add_rollback_options(parser: argparse.ArgumentParser) -> None:
 def _configure_plan(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="also show what `orch deploy --prune` would remove")
-    parser.add_argument(
-        "--build", action="store_true", help="assume that images are rebuilt, as with `orch deploy --build`"
-    )
     # Accepted as for a deploy, but ignored, because a plan never prompts.
     parser.add_argument("-y", "--yes", "--grant", action="store_true", help=argparse.SUPPRESS)
     add_json_option(parser)

@@ -94,7 +94,7 @@ def test_an_image_is_delivered_to_all_nodes(separate_stores: Playground, tmp_pat
 
 @pytest.mark.long
 def test_built_images_are_delivered(separate_stores: Playground, busybox: str) -> None:
-    """`deploy --build` delivers the image to every node before applying the stack. A rebuild replaces it."""
+    """A deploy delivers the image to every node before applying the stack. A rebuild replaces it."""
     context = separate_stores.folder / "built"
     context.mkdir()
     (context / "busybox").write_bytes(Path(busybox).read_bytes())
@@ -105,7 +105,7 @@ def test_built_images_are_delivered(separate_stores: Playground, busybox: str) -
             f'FROM scratch\nCOPY --chmod=755 busybox /bin/sleep\nLABEL note={note}\nENTRYPOINT ["/bin/sleep"]\n'
         )
         text = text.replace("command: [sleep, ", "command: [")
-        output = separate_stores.deploy("built", text, "--build")
+        output = separate_stores.deploy("built", text)
         assert output.stderr.count("built:1 delivered to ") == 2, output.stderr
         found = image_ids_by_node(separate_stores, "built:1")
         assert len(found) == 3
@@ -153,7 +153,7 @@ secrets: {{note: {{file: {tmp_path}/note}}}}
     assert (tmp_path / "copy").read_text() == "three"
     assert separate_stores.orch("secret", "ls", "-q").stdout == ""
     (tmp_path / "note").unlink()
-    separate_stores.deploy("layered", text.replace("pull_policy: build, ", ""))
+    separate_stores.deploy("layered", text, "--no-build")
     separate_stores.orch("stack", "rm", "layered")
     separate_stores.orch("image", "prune", "--all")
 

@@ -125,8 +125,8 @@ def test_invalid_file_is_not_sent(tmp_path: Path) -> None:
     assert not fake.applied
 
 
-def test_images_are_built_when_no_node_has_them(tmp_path: Path) -> None:
-    """A missing image is built before the stack is applied. An existing image is not rebuilt."""
+def test_every_deploy_builds(tmp_path: Path) -> None:
+    """Images are built before the stack is applied, even if they exist. With --no-build, none is."""
     (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY . /\n")
     (tmp_path / "keep").write_text("k")
     (tmp_path / "drop").write_text("d")
@@ -136,9 +136,13 @@ def test_images_are_built_when_no_node_has_them(tmp_path: Path) -> None:
     result = run(tmp_path, fake, "deploy", "FILE", "--timeout", "20s", text=text)
     assert result.status == 0, result.err
     assert "Building shop_a:latest" in result.err
-    assert "Building there:1" not in result.err
+    assert [request["names"] for request in fake.built] == [["shop_a:latest"], ["there:1"]]
     assert [entry[0] for entry in fake.built[0]["context"]["entries"]] == [".dockerignore", "Dockerfile", "keep"]
     assert spec_of(fake).services[0].task.container.image == "shop_a:latest"
+    (tmp_path / "Dockerfile").unlink()
+    fake = FakeControl(on_apply=all_run)
+    assert run(tmp_path, fake, "deploy", "FILE", "--no-build", "--detach", text=text).status == 0
+    assert (len(fake.applied), fake.built) == (1, [])
 
 
 def test_a_build_does_not_use_up_the_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,4 +98,4 @@ def test_a_privileged_build_waits_for_the_grant(tmp_path: Path) -> None:
     assert "the build of web:1: privileged" in run(tmp_path, fake, "plan", "FILE", text=text).out
     assert run(tmp_path, fake, "deploy", "--detach", "--grant", "FILE", text=text).status == 0
     assert len(fake.built) == 1
-    assert run(tmp_path, FakeControl(images={"web:1"}), "deploy", "--detach", "FILE", text=text).status == 0
+    assert run(tmp_path, FakeControl(), "deploy", "--no-build", "--detach", "FILE", text=text).status == 0

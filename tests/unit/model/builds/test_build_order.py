@@ -12,13 +12,13 @@ from orch_model.builds.spec import Build
 BASE = Build("", image="base", tags=["extra:1"], inline="FROM scratch")
 
 
-def ordered(*builds: Build, wanted: str = "") -> tuple[list[OrderedBuild], list[tuple[str, str]]]:
+def ordered(*builds: Build) -> tuple[list[OrderedBuild], list[tuple[str, str]]]:
     uses = {build.image: used_images(build, parse(build.inline)) for build in builds}
-    return order_builds(builds, uses, wanted.split() or uses.keys())
+    return order_builds(builds, uses)
 
 
-def names(*builds: Build, wanted: str = "") -> list[str]:
-    return [each.build.image for each in ordered(*builds, wanted=wanted)[0]]
+def names(*builds: Build) -> list[str]:
+    return [each.build.image for each in ordered(*builds)[0]]
 
 
 def chain(*pairs: str) -> list[Build]:
@@ -70,27 +70,28 @@ def test_every_use_of_an_image_orders_and_pins_it(dockerfile: str, options: dict
     ],
 )
 def test_what_only_looks_like_the_image_does_not_count(dockerfile: str, options: dict[str, Any]) -> None:
-    """A new base does not cause such a build."""
-    assert names(Build("", image="app", inline=dockerfile, **options), BASE, wanted="base") == ["base"]
+    """Such a build neither waits for the base nor is pinned to it."""
+    assert not any(each.bases for each in ordered(Build("", image="app", inline=dockerfile, **options), BASE)[0])
 
 
-def test_all_that_builds_on_a_new_image_is_built() -> None:
-    """That includes indirect dependents, but neither bases nor unrelated images."""
-    assert names(*chain("ab", "bc", "cd", "dx", "ex"), wanted="c") == ["c", "b", "a"]
+def test_indirect_bases_come_first() -> None:
+    """Only the first build of a chain uses an image from outside the stack."""
+    builds, _ = ordered(*chain("ab", "bc", "cx"))
+    assert [(each.build.image, each.outside_bases) for each in builds] == [
+        ("c", [tagged_name("x")]),
+        ("b", []),
+        ("a", []),
+    ]
 
 
 def test_a_build_may_use_its_previous_image() -> None:
     """That is not a cycle, and nothing is pinned."""
     (build,) = chain("aa")
-    assert ordered(build) == (
-        [OrderedBuild(build, {}, frozenset({tagged_name(build.image), *map(tagged_name, build.tags)}))],
-        [],
-    )
+    assert ordered(build) == ([OrderedBuild(build, {}, [])], [])
 
 
-def test_a_cycle_starts_from_an_image_that_exists() -> None:
-    """One build of the cycle gets a previous image. A build outside it still comes last."""
+def test_a_cycle_starts_from_a_previous_image() -> None:
+    """One build of the cycle gets a previous image. A build outside it still comes after its base."""
     builds = chain("ab", "bc", "cb")
-    assert names(*builds, wanted="b")[0] == "b"
-    assert names(*builds, wanted="c") == ["c", "b", "a"]
-    assert ordered(*builds, wanted="c")[1] == [("c", "b")]
+    assert names(*builds) == ["c", "b", "a"]
+    assert ordered(*builds)[1] == [("c", "b")]
