@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import asdict, dataclass, field, fields
 from enum import IntEnum, StrEnum
@@ -143,6 +143,15 @@ def with_causes(problems: Sequence[ClusterProblem], matches: Callable[[ClusterPr
             keys.add(key)
             key = causes[key]
     return [each for each in problems if each.key in keys]
+
+
+def follows(key: str, cause: str, problems: Mapping[str, ClusterProblem]) -> bool:
+    """Returns whether the problem `key` is a direct or indirect consequence of the problem `cause`."""
+    seen = set()
+    while key in problems and key not in seen:
+        seen.add(key)
+        key = problems[key].caused_by
+    return key == cause
 
 
 def sentence(advice: str) -> str:

@@ -19,6 +19,7 @@ from orch_model.services.releases import is_paused_by_failure, is_successful
 from orch_model.status.access_rule_problems import access_rule_problems
 from orch_model.status.backup_problems import backup_problems
 from orch_model.status.blocked_traffic import traffic_problems
+from orch_model.status.dependency_causes import link_to_dependencies
 from orch_model.status.failover_problems import failover_problems, recent_failovers
 from orch_model.status.host_problems import host_problems
 from orch_model.status.pressure_problems import blocking_pressure, pressure_problems
@@ -105,6 +106,7 @@ def find_problems(snapshot: Snapshot, settled: Settled | None = None) -> list[Cl
             nodes[node_id] = problem
     settled.nodes = snapshot.nodes.keys() - nodes.keys()
     services = link_starved_checks(snapshot, service_problems(snapshot, nodes, settled.services))
+    services = link_to_dependencies(snapshot, services)
     pressures = list(pressure_problems(snapshot))
     blocked = list(traffic_problems(snapshot))
     found = [

@@ -16,8 +16,9 @@ from orch_model.services.pods import target_chain
 from orch_model.services.releases import fails_requests
 from orch_model.services.revisions import can_roll_back
 from orch_model.status.blocked_traffic import BETWEEN_NODES, PROXY, affected_services, stored_problems
+from orch_model.status.dependency_causes import outage_key, unavailable_dependency, with_dependency_named
 from orch_model.status.pressure_problems import full_disks
-from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity
+from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity, follows
 from orch_model.status.request_causes import (
     IN_APPLICATION,
     Reason,
@@ -94,14 +95,14 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
             cause, advice, command = _deeper_reason(snapshot, service, worst) or _diagnose(snapshot, service, worst)
         key = f"service/{name}/requests"
         causes = [obstacle.key] if obstacle else _possible_causes(snapshot, service, worst, by_stack.get(stack, ()))
-        caused_by = next((each for each in causes if each in by_key and not _follows(each, key, by_key)), "")
+        caused_by = next((each for each in causes if each in by_key and not follows(each, key, by_key)), "")
         has_outside_cause = bool(caused_by) and not by_key[caused_by].is_about("service", name)
         repair = None
         if _follows_release(service, worst) and not has_outside_cause:
             advice += f" It began after an update, which `orch service rollback {quote(name)}` undoes."
             repair = Repair(RepairKind.ROLL_BACK_SERVICE, name)
         is_critical = worst.error_percent >= defaults.ROUTE_CRITICAL_PERCENT and not is_stopped(service)
-        yield ClusterProblem(
+        problem = ClusterProblem(
             key,
             Severity.CRITICAL if is_critical else Severity.WARNING,
             "service",
@@ -115,6 +116,20 @@ def request_problems(snapshot: Snapshot, others: Sequence[ClusterProblem] = ()) 
             stack=stack,
             repair=repair,
         )
+        yield problem if obstacle else _blaming_dependency(snapshot, service, problem, by_key)
+
+
+def _blaming_dependency(
+    snapshot: Snapshot, service: Service, problem: ClusterProblem, others: Mapping[str, ClusterProblem]
+) -> ClusterProblem:
+    """Attributes an application's errors to a dependency that is down or still starting, if the service has one."""
+    route = _worst(service)
+    found = unavailable_dependency(snapshot, service)
+    if found is None or route.cause not in IN_APPLICATION or problem.cause != _cause(route):
+        return problem  # The last case means that a more specific cause is known.
+    dependency, reason = found
+    caused_by = problem.caused_by or outage_key(snapshot, dependency, problem.key, others)
+    return with_dependency_named(replace(problem, caused_by=caused_by), dependency, reason)
 
 
 def link_starved_checks(snapshot: Snapshot, problems: Sequence[ClusterProblem]) -> list[ClusterProblem]:
@@ -132,15 +147,6 @@ def link_starved_checks(snapshot: Snapshot, problems: Sequence[ClusterProblem]) 
 
 def _worst(service: Service) -> FailingRoute:
     return max(service.failing_routes, key=lambda route: route.error_percent)
-
-
-def _follows(key: str, cause: str, problems: Mapping[str, ClusterProblem]) -> bool:
-    """Returns whether the problem `key` is a direct or indirect consequence of the problem `cause`."""
-    seen = set()
-    while key in problems and key not in seen:
-        seen.add(key)
-        key = problems[key].caused_by
-    return key == cause
 
 
 def _obstacle(

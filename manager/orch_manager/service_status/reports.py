@@ -8,13 +8,23 @@ from typing import Final, NamedTuple
 
 from orch_manager.service_status.drains import DrainGoal, leaving_tasks
 from orch_manager.service_status.goals import Goal, Observed, RebalanceGoal, ScaleGoal
-from orch_manager.service_status.states import FAILED, STALLED, STUCK, SUCCESSFUL, UNPLACED, WORKING
+from orch_manager.service_status.states import (
+    FAILED,
+    PAUSED,
+    ROLLED_BACK,
+    STALLED,
+    STUCK,
+    SUCCESSFUL,
+    UNPLACED,
+    WORKING,
+)
 from orch_manager.service_status.task_progress import short_name
 from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
+from orch_model.services.availability import serving_dependencies, unavailable_reason, with_dependency
 from orch_model.services.task_counts import down_nodes, is_stopping, should_run
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import ServiceStatus, ServiceStatusReport, ServiceStatusRequest
@@ -80,6 +90,8 @@ class Reporter:
         for status in statuses:
             if service := by_name.get(status.name):
                 _add_details(status, service, observed.tasks[service.id])
+                if status.state in (FAILED, PAUSED, ROLLED_BACK):
+                    self._name_unavailable_dependency(status, service, now_ms)
         self._record_stops(observed)
         if not is_stuck(statuses):
             self._stuck_since_ms = None
@@ -90,6 +102,17 @@ class Reporter:
         for stop in sorted(self._stops.values()):
             report.unconfirmed_stops.add(node_name=stop.node_name, task_name=stop.task_name)
         return report
+
+    def _name_unavailable_dependency(self, status: ServiceStatus, service: Service, now_ms: int) -> None:
+        """Adds to the reason of a failed service that one of its dependencies is down or still starting."""
+        failed = self._reader.get(Task, status.failing_task_id)
+        if failed is not None and not failed.status.container.started_at_unix_ms:
+            return  # A task that could not start, for example without its image, has not tried to use the dependency.
+        for other in self._named(serving_dependencies(service)):
+            down = down_nodes(self._reader.all(Node))
+            if why := unavailable_reason(other, self._reader.find(Task, service_id=other.id), down, now_ms):
+                status.reason = with_dependency(status.reason, other, why)
+                return
 
     def _goal_of(self, request: ServiceStatusRequest, since_ms: int) -> Goal:
         reader = self._reader

@@ -114,6 +114,26 @@ def test_a_replica_that_has_completed_is_not_missing() -> None:
     run(scenario())
 
 
+def test_a_failed_deploy_names_the_dependency_that_is_down() -> None:
+    """A proxy that crashes without its API is not the place to look."""
+
+    async def scenario() -> None:
+        async with deployed(stack(service("api", 1))) as cluster:
+            proxy = service("web", 1)
+            proxy.depends_on.add(service="shop_api", required=True)
+            api = client(cluster)
+            loaded = orch.LoadedStack(stack(service("api", 1), proxy), (), (), "", orch.NameSource.COMMAND_LINE)
+            waiting = asyncio.create_task(last_progress(api.stacks.wait(await api.stacks.deploy(loaded))))
+            while not waiting.done():
+                await asyncio.sleep(0.05)
+                if cluster.store.find(Task, service_id=cluster.web.id):
+                    for agent in cluster.agents:
+                        agent.end_programs(task_states.FAILED)
+            assert "because its dependency shop_api" in waiting.result().reasons
+
+    run(scenario())
+
+
 def test_old_tasks_that_serve_are_counted() -> None:
     """While the new revision cannot start, the old tasks are running, but not up to date."""
 
