@@ -176,6 +176,8 @@ class EntryPoints:
 
     def _deploy(self, program: str, name: str) -> str:
         keys = f"image: 'test:1', command: ['true'], {self._row.compose}"
+        if "deploy:" not in keys:  # Without it, only orch would let the service finish.
+            keys = f"deploy: {{replicas: 1}}, {keys}"
         return self._call(
             program, "stack", "deploy", "-d", "-c", self._playground.file(f"services: {{web: {{{keys}}}}}"), name
         )
