@@ -51,6 +51,7 @@ async def apply_request(
         prune=prune,
         inactive_services=stack.inactive_services,
         may_finish=stack.may_finish,
+        is_manual_change=stack.is_manual_change,
         resolve_image=resolve_image,
         request_id=os.urandom(16).hex(),
     )

@@ -56,6 +56,8 @@ class LoadedStack(NamedTuple):
     #: The full names of the services that have no ``restart``, ``deploy``, route or published port. A deploy lets them
     #: finish when they exit with code 0.
     may_finish: tuple[str, ...] = ()
+    #: Whether the text comes from the web UI's editor. A later deploy of a stack file names the changes that it undoes.
+    is_manual_change: bool = False
     #: The project directory, against which relative paths were resolved.
     directory: str = ""
     #: The mounts of files and directories on the client, which the nodes may not be able to see.

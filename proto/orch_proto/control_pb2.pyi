@@ -193,6 +193,7 @@ class ApplyStackRequest(_message.Message):
     IF_ABSENT_FIELD_NUMBER: _builtins.int
     INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
     MAY_FINISH_FIELD_NUMBER: _builtins.int
+    IS_MANUAL_CHANGE_FIELD_NUMBER: _builtins.int
     LOGINS_FIELD_NUMBER: _builtins.int
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
@@ -214,6 +215,8 @@ class ApplyStackRequest(_message.Message):
     """If true and any Grant needs confirmation, the request changes nothing and returns only the grants."""
     if_absent: _builtins.bool
     """Apply only if the stack does not exist."""
+    is_manual_change: _builtins.bool
+    """Whether the spec comes from the web UI's editor. Its changes then count as made outside the stack file."""
     atomic_timeout_ms: _builtins.int
     """If not 0, the leader rolls the stack back if the release fails or takes longer than this."""
     force: _builtins.bool
@@ -264,6 +267,7 @@ class ApplyStackRequest(_message.Message):
         if_absent: _builtins.bool = ...,
         inactive_services: _abc.Iterable[_builtins.str] | None = ...,
         may_finish: _abc.Iterable[_builtins.str] | None = ...,
+        is_manual_change: _builtins.bool = ...,
         logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
         atomic_timeout_ms: _builtins.int = ...,
         force: _builtins.bool = ...,
@@ -271,7 +275,7 @@ class ApplyStackRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "is_manual_change", b"is_manual_change", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2840,6 +2840,7 @@ class Stack(_message.Message):
     TEAM_FIELD_NUMBER: _builtins.int
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
+    MANUAL_CHANGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
@@ -2867,6 +2868,10 @@ class Stack(_message.Message):
         the host, so that it does not come back unprotected.
         """
 
+    @_builtins.property
+    def manual_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ManualChange]:
+        """The changes to its services since the last deploy of a stack file, oldest first."""
+
     def __init__(
         self,
         *,
@@ -2880,14 +2885,46 @@ class Stack(_message.Message):
         team: _builtins.str = ...,
         stopped_since_unix_ms: _builtins.int = ...,
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
+        manual_changes: _abc.Iterable[Global___ManualChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "history", b"history", "id", b"id", "manual_changes", b"manual_changes", "meta", b"meta", "pending_delete", b"pending_delete", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Stack: _TypeAlias = Stack  # noqa: Y015
+
+@_typing.final
+class ManualChange(_message.Message):
+    """A change that was made to a stack's service with `service update`, Docker's API or the web UI."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    SETTING_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    setting: _builtins.str
+    """The setting's key in a stack file, as in FieldChange.path. Empty if the service was removed."""
+    author: _builtins.str
+    at_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        setting: _builtins.str = ...,
+        author: _builtins.str = ...,
+        at_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "author", b"author", "service", b"service", "setting", b"setting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ManualChange: _TypeAlias = ManualChange  # noqa: Y015
 
 @_typing.final
 class RemovedContainers(_message.Message):

@@ -66,7 +66,14 @@ async def load(user: str, stored: StackSpec, text: str) -> LoadedStack:
     inactive = tuple(result["inactive_services"])
     marks = {route: Mark(*mark) for route, mark in result["route_marks"].items()}
     return LoadedStack(
-        spec, (), _problems(result["warnings"]), text, NameSource.COMMAND_LINE, inactive, route_marks=marks
+        spec,
+        (),
+        _problems(result["warnings"]),
+        text,
+        NameSource.COMMAND_LINE,
+        inactive,
+        route_marks=marks,
+        is_manual_change=True,
     )
 
 

@@ -40,6 +40,7 @@ from orch_manager.releases.promotion import with_requested_promotion
 from orch_manager.scheduling.data_safety.writes import data_warnings
 from orch_manager.stacks.history import RequestOrigin
 from orch_manager.stacks.images import check_restorable
+from orch_manager.stacks.manual_changes import record_scaling
 from orch_manager.stacks.membership import StackMembership, current_author
 from orch_manager.stacks.port_probes import check_proxy_ports
 from orch_manager.stacks.snapshots import declaration
@@ -355,9 +356,14 @@ class ObjectApi:
             InvalidArgument: a count is too large, or a service is global.
         """
         what = _cannot_scale(request)
+        author = current_author()
 
         def write(transaction: Transaction) -> tuple[list[str], list[str]]:
-            return write_scales(transaction, request, what, self._clock.unix_ms())
+            now_ms = self._clock.unix_ms()
+            before: list[Service] = [resolve(transaction, Service, scale.service) for scale in request.scales]
+            written = write_scales(transaction, request, what, now_ms)
+            record_scaling(transaction, before, author, now_ms)
+            return written
 
         with translate_errors(what):
             ids, warnings = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)

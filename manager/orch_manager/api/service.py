@@ -154,6 +154,7 @@ class ControlService(ControlServicer):
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
         """Returns what a deploy would change."""
         del context
+        request.author = current_author()
         may_deploy = bool(category_of(current_call().caller) & Callers.TEAM_MEMBERS)
         return await self.stacks.plan(request, read_only=not may_deploy)
 

@@ -41,6 +41,7 @@ from orch_manager.stacks.finished_services import note_exit_differences
 from orch_manager.stacks.history import push_release
 from orch_manager.stacks.images import Pin, ResolvedImages, apply_pins, pins_of
 from orch_manager.stacks.kept_secrets import older_secret_warnings
+from orch_manager.stacks.manual_changes import review_deploy
 from orch_manager.stacks.parts import Deployment, StackParts
 from orch_manager.stacks.pruned_services import prune_services
 from orch_manager.stacks.route_ports import set_route_ports
@@ -164,6 +165,8 @@ class DeploymentPlanner:
         self._write_stack()
         # These updates are added after the stack is written, because they must not cause a new release.
         self._result.updates += [*self._same_spec_updates, *self._parts.confirmed_networks]
+        if self._stack is not None:
+            review_deploy(self._result, self._stack, self._request, self._now_ms)
         self._check_atomic_can_run()
         written = (*self._result.creates, *self._result.updates)
         check_stable_host_ports(self._reader, self._result.stack_id, written, self._what)

@@ -8,6 +8,7 @@ from orch_manager.clock import Clock, IdSource
 from orch_manager.releases.dependencies import is_stranded
 from orch_manager.releases.stack_releases import note_rollback
 from orch_manager.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_release
+from orch_manager.stacks.manual_changes import record_write
 from orch_manager.stacks.snapshots import amend, declaration, is_declared, snapshot
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import name_of
@@ -138,6 +139,9 @@ class StackMembership:
         if old and new and declaration(transaction, old) == declaration(transaction, new):
             return
         stack = copy_of(stack)
+        if isinstance(old, Service) and not is_standalone(old):
+            edited = declaration(transaction, new) if new else None
+            record_write(stack, declaration(transaction, old), edited, request.author, now_ms)
         # Start a new release unless the current one is this series'. The number alone does not prove that: if an
         # earlier write of the series was not committed, a whole deploy may have taken it.
         if series.release != stack.current.number or not stack.current.is_piecemeal:
