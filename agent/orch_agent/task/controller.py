@@ -86,6 +86,7 @@ class TaskController:
         self.drain = ConnectionDrain()
         self.start_gate = StartGate()
         self._kill_reason: TaskFailure | None = None
+        self._was_terminated = False
         #: False while the task's final status has yet to be saved, because writing the record failed.
         self._is_written = True
         #: True while the task is READY and waiting to be allowed to start.
@@ -517,6 +518,7 @@ class TaskController:
 
         `settings` provides the stop signal and the grace period. The task's desired state does not change.
         """
+        self._was_terminated = True
         await self._pod.stop_sidecars()
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
@@ -562,6 +564,8 @@ class TaskController:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped because its main service is down")
         elif failure := exit_failure(exit_status):
             self._fail(self._kill_reason or failure)
+        elif self._was_terminated and _may_finish(self.task):  # `docker stop` has ended it, so its work is not done.
+            self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
         else:
             self._finish(types.TASK_STATE_COMPLETE, "finished", OOM_NOTICE if exit_status.oom_killed else "")
 
@@ -600,5 +604,10 @@ class TaskController:
 
 def _must_not_repeat(task: objects.Task) -> bool:
     """Returns whether a task is done once it has completed, although it would run again if a reboot lost that fact."""
-    may_finish = task.spec.restart.condition == types.RESTART_CONDITION_ON_FAILURE and not is_standalone(task)
-    return may_finish or task.HasField("job_iteration")
+    return _may_finish(task) or task.HasField("job_iteration")
+
+
+def _may_finish(task: objects.Task) -> bool:
+    """Returns whether a task belongs to a service that is restarted unless it exits with code 0."""
+    is_service = not is_standalone(task) and not task.HasField("job_iteration")
+    return is_service and task.spec.restart.condition == types.RESTART_CONDITION_ON_FAILURE

@@ -382,6 +382,27 @@ def test_full_disk_stops_no_task_and_loses_no_status(tmp_path: Path, monkeypatch
     play(scenario)
 
 
+def test_a_program_that_docker_stop_ends_has_not_finished(tmp_path: Path) -> None:
+    """A database exits with code 0 on SIGTERM, and must be replaced although its policy is on-failure."""
+
+    class Database(ScriptedRuntime):
+        async def kill(self, _container_id: str, _number: int) -> None:
+            self.end(0)
+
+    async def scenario() -> None:
+        harness = make_harness(tmp_path, runtime=Database())
+        controller = harness.controller
+        controller.task.spec.restart.condition = types.RESTART_CONDITION_ON_FAILURE
+        running_task = asyncio.create_task(controller.run())
+        await harness.until(types.TASK_STATE_RUNNING)
+        assert controller.prepared is not None
+        await controller.terminate(controller.prepared)
+        await running_task
+        assert (harness.states[-1], controller.status.container.exit_code) == ("SHUTDOWN", 0)
+
+    play(scenario)
+
+
 def test_hooks_run_after_start_and_before_stop(tmp_path: Path) -> None:
     """A failed post_start hook fails the task with its error, and pre_stop hooks run before the stop signal."""
 

@@ -25,7 +25,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE
 
 #: How long a handler waits for the node to report a change, so that the client's next request sees it.
 _REPORT_TIMEOUT_S: Final = 5.0
@@ -72,8 +72,8 @@ async def restart_container(request: ApiRequest) -> web.Response:
     A task never runs twice, so the response is 409 if the service would not replace it.
     """
     task = await find_container(request.backend, request.reference)
-    always_restarts = task.spec.restart.condition not in {RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE}
-    would_be_replaced = is_running(task) and always_restarts and not task.HasField("job_iteration")
+    restarts = task.spec.restart.condition != RESTART_CONDITION_NONE
+    would_be_replaced = is_running(task) and restarts and not task.HasField("job_iteration")
     if not would_be_replaced:
         raise ApiError(
             409,
