@@ -9,6 +9,7 @@ import errno
 import hashlib
 import os
 import stat
+import sys
 import tarfile
 from collections.abc import Generator, Iterator
 from typing import Final
@@ -121,6 +122,8 @@ def _entries(directory: str) -> Iterator[bytes]:
         entry = tarfile.TarInfo(os.path.relpath(path, directory).replace(os.sep, "/"))
         entry.type, entry.mode = TAR_TYPES[stat.S_IFMT(status.st_mode)], stat.S_IMODE(status.st_mode)
         entry.uid, entry.gid, entry.mtime = status.st_uid, status.st_gid, int(status.st_mtime)
+        if entry.isdir() and sys.platform == "darwin":
+            entry.mode |= (entry.mode & 0o044) >> 1  # Docker Desktop lets every user of a container create files.
         inode = status.st_dev, status.st_ino
         if entry.issym():
             entry.linkname = os.readlink(path)

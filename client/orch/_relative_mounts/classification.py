@@ -80,14 +80,13 @@ def classify(stack: LoadedStack, deployed: Mounts, files: Collection[str], volum
         new = [path for path in reversed(lineage) if path in writable]
         return [*existing, *new, mount.path][0]
 
-    written = {root_of(each) for each in directories if each.path in writable}
     # When the last writer is removed, the readers keep its data. But adding `:ro` asks for the directory to be shipped.
-    was_read_only: dict[str, list[bool]] = {}
+    read, written = set(), set()
     for mount in directories:
         earlier = deployed.get((mount.service, mount.target))
         if earlier is not None and earlier.source == volume_name(stack, root_of(mount)):
-            was_read_only.setdefault(root_of(mount), []).append(earlier.read_only)
-    still_read = {root for root, flags in was_read_only.items() if all(flags)}
+            (read if earlier.read_only else written).add(mount.path)
+    shared = writable | {path for path in read if written.isdisjoint(_lineage(path))}
 
     result = Classification()
     for mount in stack.relative_mounts:
@@ -101,7 +100,7 @@ def classify(stack: LoadedStack, deployed: Mounts, files: Collection[str], volum
             result.shipped.append(mount)
         elif bound_parent and not has_volume:
             result.bound[mount] = os.path.join(bound[bound_parent], os.path.relpath(mount.path, bound_parent))
-        elif root in written or root in still_read:
+        elif shared.intersection(_lineage(mount.path)):
             result.in_volumes.setdefault(root, []).append(mount)
         else:
             result.shipped.append(mount)

@@ -89,7 +89,9 @@ def choose_node(
     here too. `located` has the names of the volumes that have a node, each with that node's ID.
     """
     what = f"cannot choose a node for the volume {volume.annotations.name}"
-    advice = "`orch plan` shows where the services would run; correct the stack file or the nodes, and deploy again"
+    advice = (
+        "if another deploy is filling it, try again when that has finished; otherwise correct the file or the nodes"
+    )
     names = {service.annotations.name for service in services}
     plans = [plan for plan in placements if plan.service_name in names]
     for plan in plans:

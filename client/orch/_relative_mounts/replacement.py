@@ -20,13 +20,14 @@ from orch_compose.loaded_stack import LoadedStack, RelativeMount
 from orch_model.labels import DIRECTORY_LABEL, NAMESPACE_LABEL
 from orch_model.volumes.drivers import is_local_driver
 from orch_model.volumes.protection import is_protected
-from orch_proto.control_pb2 import ObjectChange, PlanStackResponse
+from orch_proto.control_pb2 import CHANGE_KIND_CREATE, ObjectChange, PlanStackResponse
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.specs_pb2 import StackSpec, VolumeSpec
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
     MOUNT_TYPE_VOLUME,
     OBJECT_KIND_SERVICE,
+    OBJECT_KIND_VOLUME,
     VOLUME_COPY_STATE_UNSPECIFIED,
     VOLUME_COPY_STATE_UNUSED,
     Mount,
@@ -39,7 +40,7 @@ class Replacement:
     """A stack whose relative mounts have been replaced, and what is left to do and to say about them."""
 
     stack: LoadedStack
-    #: The volumes in the cluster that have data, or have been used.
+    #: The copies of the cluster's volumes that have data or have been used.
     copies: Sequence[LocalVolume] = ()
     #: The local directory of each volume that the deploy must create, by the volume's name.
     new_volumes: dict[str, str] = field(default_factory=dict)
@@ -55,6 +56,8 @@ class Replacement:
             if change.kind == OBJECT_KIND_SERVICE:
                 sentences = (text for service, text in self.differences if service == change.name)
                 change.compose_differences.extend(dict.fromkeys(sentences))
+            elif change.kind == OBJECT_KIND_VOLUME and change.name in self.new_volumes:
+                change.change = CHANGE_KIND_CREATE  # The leader takes a volume that was just filled for an old one.
 
     async def confirm_uploads(
         self,
@@ -194,14 +197,16 @@ def _describe_volume(
                 result.differences.append((service.annotations.name, apart))
     if name in result.new_volumes:
         return
+    removal = f"orch service rm {' '.join(sorted(services))}"
+    is_whole = any(user.path == directory for user in users)
     if not is_mounted:
-        advice = f"to delete the stack's data and start again, run `orch stack rm --volumes {stack.spec.name}`"
+        advice = f"to delete that data and copy {path} instead: {removal} && orch volume rm {name}, then deploy again"
         what = f"the data in volume {name} is reused, and {path} is not copied"
         result.notices.append(Notice(what, "the volume already exists", advice, is_warning=True))
-    elif _is_edited(directory, [copy for copy in result.copies if copy.name == name]):
+    elif is_whole and _is_edited(directory, [copy for copy in result.copies if copy.name == name]):
         advice = "to ship the directory with every deploy, mount it with :ro"
         if all(user.read_only for user in users):  # Its last writer has been removed.
-            advice = f"to ship it instead, run `orch service rm {' '.join(sorted(services))}` and deploy again"
+            advice = f"to ship it instead, run `{removal}` and deploy again"
         what = f"local edits in {path} were not shipped"
         result.notices.append(Notice(what, f"volume {name} is filled only once", advice, is_warning=True))
 
@@ -223,7 +228,8 @@ def _absolute_path_differences(stack: LoadedStack) -> list[tuple[str, str]]:
         if mount.type == MOUNT_TYPE_BIND and (service, target) not in relative and f"{mount.source}/".startswith(local):
             text = (
                 f"{mount.source} is a bind mount, so the node must have that path. "
-                f"To ship it from this machine, write {written_path(stack, mount.source)}."
+                f"To ship it from this machine, write {written_path(stack, mount.source)}, "
+                f"and if the service is deployed, run `orch service rm {service}` first."
             )
             differences.append((service, text))
     return differences

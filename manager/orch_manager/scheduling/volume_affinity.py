@@ -8,8 +8,8 @@ copy is one node's data for a volume):
 3. another copy that its service can share;
 4. a new copy.
 
-While the volume is lost, a task uses only its own replica's copy. A volume with a backup or a standby never gets a
-second copy. docs/reference/volumes.md has the rules.
+While the volume is lost, a task uses only its own replica's copy. A volume with a backup or a standby, or one that
+replaces a relative directory, never gets a second copy. docs/reference/volumes.md has the rules.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class _Choice:
         self._infos = nodes.infos
         self._name = example.service_name if is_replica(example) else ""
         self._sites = [site for site in nodes.volumes.sites(volume) if site.node_id in nodes.infos]
-        self._is_single = nodes.volumes.is_protected(volume)
+        self._is_single = nodes.volumes.has_one_copy(volume, example)
         #: Whether one of the service's replicas has created a copy that no other service uses. If so, each further
         #: replica gets its own copy too.
         self._has_private_copy = any(map(self._is_private, self._sites))
@@ -111,7 +111,9 @@ class _Choice:
         This applies unless another service has a copy for the same slot number.
         """
         if self._is_single:
-            return frozenset(site.node_id for site in self._sites)
+            # A global service creates empty copies beside the shared copy that was filled from a directory.
+            shared = [site for site in self._sites if site.is_shared]
+            return frozenset(site.node_id for site in shared or self._sites)
         if self._has_private_copy or not self._sites:
             return frozenset()
         # The copy of a replica outranks the copy of a global task, and both outrank a copy that belongs to no service.
@@ -284,8 +286,8 @@ class Affinities:
             {site.node_id for site in index.sites(volume)} for service in services for volume in sorted(service.volumes)
         ]
         wishes.append({key for key in created if service_id not in infos[key].by_service})
-        if any(map(index.is_protected, self._volumes)):
-            # A protected volume has a single copy, so one task is placed first and the other tasks join it.
+        if any(index.has_one_copy(volume, self._example) for volume in self._volumes):
+            # Such a volume has a single copy, so one task is placed first and the other tasks join it.
             wishes.insert(0, infos.keys() - self.unfit.keys())
         if not any(wishes):
             return []

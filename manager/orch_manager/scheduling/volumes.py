@@ -17,6 +17,7 @@ from orch_manager.state.volumes.copies import (
 )
 from orch_manager.state.volumes.protection import policies_of
 from orch_manager.store.tables import StoreReader
+from orch_model.labels import DIRECTORY_LABEL
 from orch_model.services.constraints import constraints_of
 from orch_model.services.modes import is_global
 from orch_model.services.task_counts import is_on_node
@@ -86,8 +87,13 @@ class VolumeIndex:
         return VolumeSpec() if self._policies is None else policies_of(self._policies, volume)
 
     def is_protected(self, volume: str) -> bool:
-        """Returns whether a volume has a backup or a standby. Such a volume has one copy, which all tasks share."""
+        """Returns whether a volume has a backup or a standby."""
         return is_protected(self.policies(volume))
+
+    def has_one_copy(self, volume: str, task: Task) -> bool:
+        """Returns whether all tasks share one copy of a task's volume: it is protected, or replaces a directory."""
+        mounts = (mount for mount in task.spec.container.mounts if mount.source == volume)
+        return self.is_protected(volume) or any(DIRECTORY_LABEL in mount.volume.labels for mount in mounts)
 
     def put_service(self, service_id: str, service: Service | None) -> None:
         """Indexes the volumes that a service mounts, whether or not it has tasks yet.

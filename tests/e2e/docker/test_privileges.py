@@ -32,7 +32,8 @@ def answering(playground: Playground, answer: str, *arguments: str) -> int:
 
 def test_root_is_confirmed_once(clean: Playground) -> None:
     """The plan and the audit log name the privilege, and missing sources are created."""
-    file = clean.file(STACK % "pid: host, volumes: ['./data:/data', './conf:/conf:ro']")
+    host = clean.folder / "monitoring"
+    file = clean.file(STACK % f"pid: host, volumes: ['{host}/data:/data', '{host}/conf:/conf:ro', './state:/state']")
     deploy = ("deploy", "--stack", "mon", file)
     assert "host-pid (root on the node)" in clean.orch("plan", *deploy[1:], ok=False).stdout
     assert "add --grant" in clean.orch(*deploy, ok=False).stderr
@@ -41,7 +42,7 @@ def test_root_is_confirmed_once(clean: Playground) -> None:
     assert answering(clean, "y", *deploy, "--detach") == 0
     assert "Granted" not in clean.orch(*deploy).stdout
     clean.orch("exec", "mon_agent", "touch", "/data/file")
-    assert Path(file).with_name("data").joinpath("file").exists()
+    assert (host / "data/file").exists()
     assert "host-pid for mon_agent" in str(records(clean, "method=Control/ApplyStack"))
     clean.deploy("mon", STACK % "")
     assert "add --grant" in clean.orch("stack", "rollback", "mon", ok=False).stderr

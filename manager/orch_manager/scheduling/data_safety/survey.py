@@ -185,9 +185,10 @@ class Survey:
         if not slots:
             return
         rules = self._rules(service)
-        of_first = set(local_volumes(_example(service, 1)))
+        first = _example(service, 1)
+        of_first = set(local_volumes(first))
         spreads = slots[-1] > 1 and self._spreads(pod_services(self._reader, service)[0], rules)
-        may_split = {name for name in of_first if spreads and not self._nodes.volumes.is_protected(name)}
+        may_split = {name for name in of_first if spreads and not self._nodes.volumes.has_one_copy(name, first)}
         by_volumes: dict[tuple[str, ...], Affinities] = {}
         obstacles: dict[Affinity, Obstacle | None] = {}
         for slot in slots:
