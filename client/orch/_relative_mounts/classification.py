@@ -81,7 +81,8 @@ def classify(stack: LoadedStack, deployed: Mounts, files: Collection[str], volum
         return [*existing, *new, mount.path][0]
 
     # When the last writer is removed, the readers keep its data. But adding `:ro` asks for the directory to be shipped.
-    read, written = set(), set()
+    read: set[str] = set()
+    written: set[str] = set()
     for mount in directories:
         earlier = deployed.get((mount.service, mount.target))
         if earlier is not None and earlier.source == volume_name(stack, root_of(mount)):

@@ -86,6 +86,7 @@ def test_a_directory_is_filled_once_and_shared(trio: Playground, file: Path) -> 
         )
         assert "purpose" in member("volume", "inspect", "depot_dir.cache").stdout
 
+        file.write_text(STACK + "  dir.data: {}\n")  # Declaring the volume later changes nothing either.
         checkout = shutil.copytree(file.parent, f"{file.parent}-ci", symlinks=True, copy_function=shutil.copyfile)
         unchanged = member("deploy", *ARGUMENTS, f"{checkout}/{file.name}")
         assert "Nothing to change" in unchanged.stdout
