@@ -141,6 +141,17 @@ def test_contexts_arrive_whole(project: Project) -> None:
         project.write("d/7", "8")
 
 
+@pytest.mark.slow
+def test_a_file_of_another_folder_is_not_reused(newest: Project) -> None:
+    """Neither the folders' names, the image's name, nor the files' sizes and times tell the two builds apart."""
+    for colour in ("blue", "pink"):
+        newest.write(f"{colour}/app/Dockerfile", "FROM test:1\nCOPY f /f\n")
+        newest.write(f"{colour}/app/f", colour)
+        os.utime(newest.directory / colour / "app/f", (1e9, 1e9))
+        newest(f"build -t bx:1 {colour}/app")
+        assert newest.content() == colour
+
+
 def test_standard_input_and_urls(project: Project, playground: Playground) -> None:
     """Standard input is a Dockerfile or an archive. The node fetches a URL, also for a named context."""
     project("build -t bx:1 -f - .", stdin="FROM test:1\nCOPY f /f\n")
@@ -324,6 +335,8 @@ def test_nothing_is_ignored_silently(project: Project) -> None:
     for options, name in (
         ("-o ../out", "--output type=local"),
         ("-o type=docker,dest=../out.tar", "--output type=docker"),
+        ("--provenance=true", "--provenance"),
+        ("--sbom=true", "--sbom"),
         ("--cgroup-parent x", "cgroup-parent"),
         ("--load --annotation a=b", "annotation"),
         ("--build-arg BUILDKIT_SYNTAX=other/frontend", "BUILDKIT_SYNTAX"),

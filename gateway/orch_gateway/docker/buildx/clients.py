@@ -69,7 +69,7 @@ class BuildxClient:
         if session_id in self._sessions:
             raise AlreadyExists("cannot open a session", "its ID is in use")
         channel = Channel(tunnel)
-        self._sessions[session_id] = BuildxSession(channel, headers.get("x-docker-expose-session-sharedkey", ""))
+        self._sessions[session_id] = BuildxSession(channel)
         try:
             async with self._session_opened:
                 self._session_opened.notify_all()

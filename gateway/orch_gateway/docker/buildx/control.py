@@ -35,6 +35,8 @@ _LLB_CAPS: Final = (
     "exporter.multiple",
     # Announced so that orch can refuse these cache types with an error. Otherwise buildx would drop them silently.
     "cache.gha", "cache.s3",
+    # Announced so that orch refuses attestations itself. buildx's own error advises upgrading BuildKit.
+    "exporter.image.attestations",
     # buildx needs these capabilities to describe a URL context, in which it looks for a policy file.
     "constraints", "platform", "meta.description", "file.base", "source.http", "source.git", "source.git.fullurl",
     "source.git.httpauth", "source.git.keepgitdir", "source.git.knownsshhosts", "source.git.mountsshsock",

@@ -22,7 +22,7 @@ IMAGE_CONFIG: Final = "containerimage.config"
 LOCAL: Final = "local:"
 #: The prefix of a context's URL if the context comes from the client's standard input.
 UPLOAD: Final = "http://buildkit-session/"
-USE_BUILDKIT: Final = 'leave it out; only an admin can build with it: see "Use BuildKit" in orch\'s guides'
+USE_BUILDKIT: Final = 'leave it out, or see "Use BuildKit" in orch\'s guides, which needs the admin role'
 
 _OPTIONS: Final = {
     "add-hosts", "cache-imports", "context", "dockerfilekey", "filename", "force-network-mode", "frontend.caps",
@@ -42,7 +42,14 @@ _OPTION_PREFIXES: Final = (
 _EXPORTER_OPTIONS: Final = {"load", "name", "push", "prefer-image-digest", "unpack"}
 _ENTITLEMENTS: Final = {"network.host", "security.insecure"}
 #: Maps an option's name in the protocol to what users write for it, for error messages.
-_FLAGS: Final = {"requestid": "--check or --call", "multi-platform": "BUILDKIT_MULTI_PLATFORM"}
+_FLAGS: Final = {
+    "requestid": "--check or --call",
+    "multi-platform": "BUILDKIT_MULTI_PLATFORM",
+    "attest:provenance": "--provenance",
+    "attest:sbom": "--sbom",
+}
+#: The provenance that buildx requests by itself, without the user asking for any.
+_DEFAULT_PROVENANCE: Final = ("attest:provenance", "mode=min,inline-only=true")
 
 
 def unsupported(what: str) -> Unimplemented:
@@ -108,6 +115,8 @@ def _refuse_unknown(job: SolveRequest, request: FrontendSolveRequest) -> None:
     if entitlements := set(job.entitlements) - _ENTITLEMENTS:
         raise unsupported(f"--allow {min(entitlements)}")
     for key, value in sorted(request.frontend_opt.items()):
+        if (key, value) == _DEFAULT_PROVENANCE:
+            continue
         is_disabled_attestation = key.startswith("attest:") and "disabled=true" in value.split(",")
         if key not in _OPTIONS and not key.startswith(_OPTION_PREFIXES) and not is_disabled_attestation:
             raise unsupported(_FLAGS.get(key, f"the option {key}"))

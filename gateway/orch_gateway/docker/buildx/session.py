@@ -34,16 +34,10 @@ def client_errors(what: str) -> Iterator[None]:
 
 
 class BuildxSession:
-    """Fetches a build's files, secrets, registry logins and SSH agents from buildx.
+    """Fetches a build's files, secrets, registry logins and SSH agents from the gRPC services that buildx offers."""
 
-    Args:
-        channel: the gRPC channel to the services that buildx offers.
-        shared_key: buildx's identifier for the client's machine and context directory, or "".
-    """
-
-    def __init__(self, channel: Channel, shared_key: str) -> None:
+    def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self.shared_key = shared_key
 
     def diff_copy(
         self, directory: str, *, paths: Sequence[str] = (), excluded: Sequence[str] = ()

@@ -31,7 +31,6 @@ class BuildxSource(BuildSource):
         options: the request's frontend options, which say where the files are.
         session: the buildx session of this build's job.
         find_session: returns a session by ID. Targets that use the same directory share an additional session.
-        user: the client's name.
         budget: the client's memory budget, which directory listings are charged to.
         progress: receives a progress step for each transfer.
     """
@@ -45,7 +44,6 @@ class BuildxSource(BuildSource):
         session: BuildxSession,
         *,
         find_session: Callable[[str], Awaitable[BuildxSession]],
-        user: str,
         budget: Budget,
         progress: JobProgress,
     ) -> None:
@@ -53,7 +51,6 @@ class BuildxSource(BuildSource):
         self._options = options
         self._session = session
         self._find_session = find_session
-        self._user = user
         self._budget = budget
         self._progress = progress
         self._transfers: dict[str, DirectoryTransfer] = {}
@@ -103,8 +100,9 @@ class BuildxSource(BuildSource):
             self._transfers[context].close()
         transfer = self._transfers[context] = DirectoryTransfer(call, f"the {what}", self._budget)
         await transfer.read_listing()
-        key = self._options.get(f"sharedkey:localdir:{context}", directory) if context else self._session.shared_key
-        return BuildListing(transfer.entries, key.partition(":")[0], self._owner(context))
+        # The listing has no owner, so the node caches nothing. buildx sends neither the directory's full path nor
+        # change times, so another directory's file with the same size and mtime would pass as unchanged.
+        return BuildListing(transfer.entries, "from buildx")
 
     async def files(self, context: str, positions: Sequence[int]) -> AsyncGenerator[bytes]:
         """Yields the content of the files at `positions` in a context's listing, then ends the transfer."""
@@ -140,18 +138,6 @@ class BuildxSource(BuildSource):
     def agent(self, name: str, requests: AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
         """Forwards requests to an SSH agent that was passed with ``--ssh``, and yields its replies."""
         return self._session.agent(name, requests)
-
-    def _owner(self, context: str) -> str:
-        """Returns the key under which the node caches a build context, or "" if buildx sent no shared key.
-
-        buildx's shared key contains only the last component of the directory's path. The image's name is added to tell
-        ``a/src`` from ``b/src``, whose files could have the same size and mtime.
-        """
-        if not self._session.shared_key:
-            return ""
-        image = next(iter(self._build.tags), "")
-        repository = image.rpartition(":")[0] if ":" in posixpath.basename(image) else image
-        return f"{self._user}\0{self._session.shared_key}\0{repository}\0{context}"
 
     async def _session_of(self, directory: str) -> BuildxSession:
         shared = self._options.get(f"local-sessionid:{directory}")

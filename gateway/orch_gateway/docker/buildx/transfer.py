@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import stat
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -14,7 +13,7 @@ from orch import FailedPrecondition, InvalidArgument
 from orch_gateway.docker.buildx.channel import Call
 from orch_gateway.docker.buildx.limits import Budget, waiting_for
 from orch_gateway.docker.buildx.session import client_errors
-from orch_model.builds.session import ENTRIES_MAX, RECENT_CHANGE_NS
+from orch_model.builds.session import ENTRIES_MAX
 from orch_proto import defaults
 from orch_proto.buildkit_pb2 import Packet, Stat
 
@@ -54,7 +53,6 @@ class DirectoryTransfer:
 
     async def read_listing(self) -> None:
         """Receives the directory's listing from buildx, and stores it in `entries`."""
-        newest_ns = time.time_ns() - RECENT_CHANGE_NS
         for first in range(0, ENTRIES_MAX + 1, _BATCH_FILES):
             async with self._exchanging():
                 for number in range(first, min(first + _BATCH_FILES, ENTRIES_MAX + 1)):
@@ -62,12 +60,12 @@ class DirectoryTransfer:
                     if not file.path:
                         return
                     if not file.mode & _SPECIAL:
-                        self._add(number, file, newest_ns)
+                        self._add(number, file)
         why = f"it has more than {ENTRIES_MAX} entries"
         raise InvalidArgument(f"cannot use {self._what}", why, "exclude unneeded files in .dockerignore")
 
-    def _add(self, number: int, file: Stat, newest_ns: int) -> None:
-        entry = _entry(file, newest_ns)
+    def _add(self, number: int, file: Stat) -> None:
+        entry = _entry(file)
         size_bytes = _OBJECT_BYTES + 2 * len(json.dumps(entry))  # doubled, since the build request holds copies
         self._budget.take(size_bytes)
         self._taken_bytes += size_bytes
@@ -188,12 +186,12 @@ class _OrderedChunks:
             del self._early[number]
 
 
-def _entry(file: Stat, newest_ns: int) -> list[Any]:
+def _entry(file: Stat) -> list[Any]:
     path, mtime_ns = os.fsdecode(file.path), max(file.mod_time, 0)
     mode = file.mode & 0o777 | sum(ours for theirs, ours in _MODE_BITS.items() if file.mode & theirs)
     if file.mode & _DIRECTORY:
         return [path, mode | stat.S_IFDIR, mtime_ns]
     if file.mode & _LINK:
         return [path, mode | stat.S_IFLNK, mtime_ns, os.fsdecode(file.linkname)]
-    # buildx sends no ctime or inode. As in BuildKit, the size and the mtime identify the content.
-    return [path, mode | stat.S_IFREG, mtime_ns, max(file.size, 0), mtime_ns if mtime_ns < newest_ns else 0, 0]
+    # buildx sends no ctime or inode.
+    return [path, mode | stat.S_IFREG, mtime_ns, max(file.size, 0), 0, 0]

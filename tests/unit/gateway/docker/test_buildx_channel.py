@@ -218,7 +218,7 @@ def test_too_many_patterns_are_refused_before_a_call_starts() -> None:
 
     async def scenario(channel: Channel) -> None:
         with pytest.raises(InvalidArgument, match="use wildcards"):
-            BuildxSession(channel, "").diff_copy("context", paths=["a"], excluded=["b"] * 10_000)
+            BuildxSession(channel).diff_copy("context", paths=["a"], excluded=["b"] * 10_000)
         assert not channel.calls
 
     run(sending(b""), scenario)
