@@ -23,6 +23,8 @@ from orch_builder.cache.build_cache import BuildCache
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
+from orch_model.access.image_scope import tagged_name
+from orch_model.builds.order import recorded_bases
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_rpc.errors import from_status
@@ -205,6 +207,7 @@ class ImageGarbageCollector:
             self.progress_text = "looking for unused images"
             candidates = await asyncio.to_thread(self._candidates, named=named, min_age_s=min_age_s)
             needed = await self._needed_ids(candidates)
+            needed |= await asyncio.to_thread(self._base_ids, {*needed, *self._in_use()})
             unused = [image for image in filter(only, candidates) if image.id not in needed]
             self.progress_text = f"removing {len(unused)} images"
             cache = named and only is None
@@ -225,6 +228,21 @@ class ImageGarbageCollector:
             if last_used.get(image.id, oldest_s) <= oldest_s:
                 chosen.append(image)
         return sorted(chosen, key=lambda image: (bool(image.references), last_used.get(image.id, 0.0)))
+
+    def _base_ids(self, needed_ids: Collection[str]) -> set[str]:
+        """Returns the IDs of the base images that a deploy needs to build the given images again.
+
+        A built image's labels name its bases that are in no registry. A pulled base is recognised by its layers, which
+        removing it would not free anyway.
+        """
+        images = self._images.list()
+        built = [image for image in images if image.id in needed_ids and not _is_pulled(image)]
+        names = {
+            base for each in built for name in each.references for base in recorded_bases(name, each.config.labels)
+        }
+        layers = {chain_id for image in built for chain_id in image.chain_ids}
+        named = {image.id for image in images if not names.isdisjoint(map(tagged_name, image.references))}
+        return named | {image.id for image in images if _is_pulled(image) and layers.intersection(image.chain_ids[-1:])}
 
     async def _needed_ids(self, candidates: Sequence[ImageInfo]) -> set[str]:
         """Asks a manager which of the given images are still needed by services, and returns their IDs.
@@ -285,6 +303,10 @@ class ImageGarbageCollector:
         if cache_pending and not has_enough_space():
             freed += self._cache.clear()
         return CollectionResult(tuple(untagged), tuple(deleted), freed)
+
+
+def _is_pulled(image: ImageInfo) -> bool:
+    return any("@" in name for name in image.references)
 
 
 def _image_names(image: ImageInfo) -> dispatcher.ImageNames:

@@ -20,9 +20,11 @@ from orch_agent.image_jobs.gc import (
     ImageGarbageCollector,
     Watermarks,
 )
-from orch_images import digests
+from orch_images import digests, reference
+from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
+from orch_model.builds.order import base_label
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 from support.agent.samples import NOW_S, make_image
 
@@ -106,6 +108,20 @@ def test_removal_order(harness: GcHarness) -> None:
     assert list(harness.store.steps.records()) == [], "the cache is removed before tagged images"
     assert harness.there() == {newer}
     assert harness.collection.freed_bytes == 200
+
+
+def test_the_bases_of_a_needed_image_are_kept(harness: GcHarness) -> None:
+    """Every deploy builds, so it needs them. That includes a base in no registry that only a build stage uses."""
+    tools, unrelated = harness.add("tools:1", "a", 1e6), harness.add("unrelated:1", "b", 1e6)
+    pulled = harness.add(f"base@sha256:{'1' * 64}", "c", 1e6)
+    config = ImageConfig(architecture="amd64", labels={base_label("shop_web", "tools:1"): tools})
+    document = ConfigDocument(config, harness.store.resolve(pulled).diff_ids, (), "")
+    with harness.store.ingesting():
+        built = harness.store.register(write_config(document), references=[reference.parse("shop_web")]).id
+    harness.in_use = {built}
+    assert harness.prune(named=True).deleted == (unrelated,)
+    harness.in_use = set()
+    assert set(harness.prune(named=True).deleted) == {tools, pulled, built}
 
 
 def test_used_needed_and_recent_images_are_kept(harness: GcHarness) -> None:
