@@ -25,6 +25,7 @@ declare -A benchmarks=(
   [container-start]='container_start.py --rounds 40'
   [container-series]='container_series.py'
   [build]='build.py'
+  [redeploy]='redeploy.py'
   [image-pull]='image_pull.py 3'
   [backup]='backup.py'
   [cluster-restore]='cluster_restore.py'
