@@ -228,6 +228,7 @@ def _build(
         no_cache=request.no_cache,
         no_cache_stages=request.no_cache_stages,
         cache_from=request.cache_from,
+        previous_images=request.previous_images,
         pull=request.pull,
         classic=request.classic,
         publisher=publisher,

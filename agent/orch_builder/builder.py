@@ -106,6 +106,7 @@ class Builder:
         no_cache: bool = False,
         no_cache_stages: Sequence[str] = (),
         cache_from: Sequence[str] = (),
+        previous_images: Sequence[str] = (),
         pull: bool = False,
         classic: bool = False,
         publisher: Publisher | None = None,
@@ -130,6 +131,7 @@ class Builder:
             no_cache: whether to ignore the cache.
             no_cache_stages: stages that ignore the cache.
             cache_from: shared caches or images whose steps may be reused.
+            previous_images: the IDs of earlier results of this build, whose steps take precedence over every cache.
             pull: whether to pull images even if they exist locally.
             classic: whether to number, cache and report steps as Docker's classic builder does.
             publisher: pushes the image and the shared cache.
@@ -193,6 +195,8 @@ class Builder:
                     node_name=self._node_name,
                 )
                 if not no_cache:
+                    for image_id in previous_images:
+                        imported.add_previous(image_id, self._fetch_base)
                     _import_caches(job, cache_from)
                 state = build_stages(job, needed)
                 info = self._export(job, state, dict(labels or {}), names)

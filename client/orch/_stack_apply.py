@@ -20,11 +20,14 @@ from orch_model.builds.spec import Build
 from orch_model.images.image_mounts import all_images
 from orch_model.limits import stack_size_problems
 from orch_proto.control_pb2 import (
+    CHANGE_KIND_CREATE,
     ApplyStackRequest,
     ApplyStackResponse,
     Grant,
+    ObjectChange,
 )
 from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -55,6 +58,7 @@ async def apply_request(
         resolve_image=resolve_image,
         request_id=os.urandom(16).hex(),
     )
+    _prefer_built_images(request.spec, stack.builds)
     if registry_auth:
         request.logins.extend(await local_logins(stack.spec.services))
     # The manager checks this too, but a much larger request would not reach it.
@@ -85,6 +89,23 @@ def built_references(spec: StackSpec, builds: Sequence[Build]) -> list[str]:
     built = {tagged_name(name) for build in builds for name in (build.image, *build.tags)}
     used = {source.image for service in spec.services for source in all_images(service.task.container)}
     return sorted(image for image in used if "@" not in image and tagged_name(image) in built)
+
+
+def built_services(spec: StackSpec, builds: Sequence[Build], changes: Sequence[ObjectChange]) -> list[str]:
+    """Returns the names of a stack's existing services that use an image which one of the builds produces."""
+    built = set(built_references(spec, builds))
+    services = (change for change in changes if change.kind == OBJECT_KIND_SERVICE)
+    new = {change.name for change in services if change.change == CHANGE_KIND_CREATE}
+    users = (each for each in spec.services if any(used.image in built for used in all_images(each.task.container)))
+    return sorted({service.annotations.name for service in users} - new)
+
+
+def _prefer_built_images(spec: StackSpec, builds: Sequence[Build]) -> None:
+    """Edits a stack so that ``pull_policy: always`` cannot replace a newly built image with the one in a registry."""
+    built = built_references(spec, builds)
+    for service in spec.services:
+        if service.task.container.image in built and service.task.container.pull_policy == "always":
+            service.task.container.pull_policy = "build"
 
 
 async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[Grant]:

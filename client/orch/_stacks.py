@@ -38,6 +38,7 @@ from orch._deployments import (
     service_revision,
 )
 from orch._images.handle import Images
+from orch._images.previous_images import with_previous_images
 from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects
@@ -49,6 +50,7 @@ from orch._stack_apply import (
     apply_request,
     build_grants,
     built_references,
+    built_services,
     confirm_early,
     locating_refusals,
     not_granted,
@@ -157,7 +159,7 @@ class Stacks(Objects[Stack]):
             FailedPrecondition: something that the stack needs is missing or in use, or a node or quota forbids it.
         """
         started_at_unix_ms = now_unix_ms()
-        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack))
+        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack, build=build))
         loaded = replacement.stack
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         request.if_release = if_release or 0
@@ -165,7 +167,7 @@ class Stacks(Objects[Stack]):
         request.force = force
         request.renew_anonymous_volumes = renew_anon_volumes
         spec = request.spec
-        builds = await plan_builds(self._connection, loaded.builds if build else ())
+        builds = await plan_builds(self._connection, loaded.builds)
         if confirm is not None:
             risky = await build_grants(self._connection, [each.build for each in builds])
             if risky and not confirm(risky):
@@ -176,6 +178,7 @@ class Stacks(Objects[Stack]):
             plan = await self._plan_deploy(request, replacement, [each.build for each in builds])
             confirm = confirm_early(request, plan.grants, confirm)
             uploads = await replacement.confirm_uploads(self._connection, plan, confirm_uploads)
+        builds = await with_previous_images(self._connection, spec.name, builds)
         await run_builds(self._connection, builds, Images(self._connection).build, on_build)
         await replacement.upload(self._connection, uploads, on_build)
         deadline_s = time.monotonic() + timeout_s
@@ -306,14 +309,16 @@ class Stacks(Objects[Stack]):
     ) -> PlanStackResponse:
         """Previews `deploy` without changing anything: returns what would change and where new tasks would run.
 
-        The arguments and errors are those of `deploy`.
+        The arguments and errors are those of `deploy`. A plan builds nothing, so it lists the services that a build may
+        change in ``built_services``.
         """
-        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack))
+        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack, build=build))
         loaded = replacement.stack
         request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
-        builds = [each.build for each in await plan_builds(self._connection, loaded.builds if build else ())]
+        builds = [each.build for each in await plan_builds(self._connection, loaded.builds)]
         request.renew_anonymous_volumes = renew_anon_volumes
         plan = await self._plan_deploy(request, replacement, builds)
+        plan.built_services.extend(built_services(request.spec, builds, plan.changes))
         plan.grants.extend(await build_grants(self._connection, builds))
         replacement.explain(plan.changes)
         return plan
@@ -587,10 +592,10 @@ class Stacks(Objects[Stack]):
         """
         await require_removed(self.follow_removal(removal, timeout_s=timeout_s), f"the stack {removal.name}")
 
-    async def _loaded(self, stack: str | os.PathLike[str] | LoadedStack) -> LoadedStack:
-        if isinstance(stack, LoadedStack):
-            return stack
-        loaded = await asyncio.to_thread(load_stack, stack)
-        for warning in loaded.warnings:
-            self._connection.on_notice(Notice(str(warning)))
-        return loaded
+    async def _loaded(self, stack: str | os.PathLike[str] | LoadedStack, *, build: bool) -> LoadedStack:
+        """Loads a stack file if necessary, and leaves out its builds unless `build` is set."""
+        if not isinstance(stack, LoadedStack):
+            stack = await asyncio.to_thread(load_stack, stack)
+            for warning in stack.warnings:
+                self._connection.on_notice(Notice(str(warning)))
+        return stack if build else stack._replace(builds=())

@@ -227,7 +227,9 @@ class ApplyStackRequest(_message.Message):
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
     def images_to_build(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """PlanStack only: images that the deploy would build first. They count as new and are not looked up."""
+        """PlanStack only: images that the deploy would build first. They are not looked up, and count as
+        unchanged if the stack already runs them.
+        """
 
     @_builtins.property
     def rollback(self) -> Global___StackRollback:
@@ -634,6 +636,7 @@ class PlanStackResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
+    BUILT_SERVICES_FIELD_NUMBER: _builtins.int
     restored_release: _builtins.int
     """Rollbacks only: the release that would be restored."""
     @_builtins.property
@@ -644,6 +647,12 @@ class PlanStackResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]: ...
+    @_builtins.property
+    def built_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The existing services whose images the deploy would build. If a build produces a new image, their tasks are replaced
+        whatever `changes` says. The client sets this field.
+        """
+
     def __init__(
         self,
         *,
@@ -652,10 +661,11 @@ class PlanStackResponse(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         grants: _abc.Iterable[Global___Grant] | None = ...,
         restored_release: _builtins.int = ...,
+        built_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_release", b"restored_release", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_services", b"built_services", "changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_release", b"restored_release", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,6 +59,7 @@ class BuildRequest(msgspec.Struct, frozen=True):
     no_cache: bool = False
     no_cache_stages: tuple[str, ...] = ()
     cache_from: tuple[str, ...] = ()
+    previous_images: tuple[str, ...] = ()
     pull: bool = False
 
     #: The names under which `Publisher` pushes the image (`push`) and the shared cache (`cache_to`).

@@ -82,6 +82,18 @@ class ImportedSteps:
         except (BuildError, ImageError, OSError) as error:
             self._log.emit_warning(f"cannot use {name} as a cache source: {error}")
 
+    def add_previous(self, image_id: str, fetch: Callable[[str], str]) -> None:
+        """Reads the steps of an image that this build has produced before, unless no node has that image any more.
+
+        `fetch` copies an image from another node, such as to a manager that has joined since.
+        """
+        with contextlib.suppress(ImageError):
+            source = self._local_source(image_id)
+            if source is None and fetch(image_id):
+                source = self._local_source(image_id)
+            if source:
+                self._sources.append(source)
+
     def find(self, key: str, state: StageState, used_ns: int, stop: threading.Event) -> CachedStep | None:
         """Returns the imported step with this cache key, downloading its layer if necessary, or None.
 
@@ -97,6 +109,8 @@ class ImportedSteps:
             if stored and stored.diff_id != step.diff_id:
                 # A base layer's chain ID equals its diff ID, so a source could claim any stored layer as a base layer.
                 continue
+            if stored and not source.blobs:  # A local image already protects its layers.
+                return step
             if stored or self._fetch(source, step, state, stop):
                 # This cache entry protects the layer from garbage collection, so that the next build need not download
                 # it again. No real step has such a key.

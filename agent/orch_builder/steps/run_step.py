@@ -82,8 +82,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
             raise StepFailed(f"The command '{' '.join(args)}' returned a non-zero code: {code}", exit_code=code)
         if code != 0:
             raise StepFailed(
-                f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command failed with exit code "
-                f"{code}; its output is in the build's progress, which a quiet build hides",
+                f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command failed with exit code {code}",
                 exit_code=code,
             )
 

@@ -6,7 +6,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from typing import Final
 
 from orch import BuildEvent, BuildEventKind, BuildStatus, TransferProgress
@@ -17,6 +17,8 @@ from orch_cli.output.transfers import TransferDisplay
 from orch_model.builds.git_checkout import without_credentials
 
 _FAILURE_LINES: Final = 200
+#: The line of a step that is quicker than this is held back, because even a cached build has such steps, like FROM.
+_QUICK_STEP_S: Final = 1.0
 
 
 @contextmanager
@@ -44,12 +46,18 @@ class BriefBuildLog:
     def __init__(self, interval_s: float = HEARTBEAT_INTERVAL_S) -> None:
         self._titles: dict[int, str] = {}
         self._output: dict[int, deque[BuildEvent]] = {}
+        self._held_lines: list[str] = []
         self._closed = threading.Event()
         threading.Thread(target=self._name_running_steps, args=(interval_s,), daemon=True).start()
 
     def close(self) -> None:
-        """Stops the thread that periodically prints which build steps are still running."""
+        """Prints the remaining lines, and stops the thread that reports which steps are still running."""
         self._closed.set()
+        self._print_held_lines()
+
+    def forget_steps(self) -> None:
+        """Drops the lines of the quick steps that have not been printed yet."""
+        self._held_lines.clear()
 
     def show(self, event: BuildEvent) -> None:
         """Handles a build event. A step's title and output are buffered until the step ends."""
@@ -62,13 +70,20 @@ class BriefBuildLog:
             title = f"#{step} {self._titles.pop(step, '')}"
             output = self._output.pop(step, ())
             if event.kind is BuildEventKind.FAILED:
+                self._print_held_lines()
                 _print_line(title)
                 for each in (*output, event):
                     _print_event(each)
             elif event.kind is BuildEventKind.DONE:
-                _print_line(f"{title} ({event.elapsed_s:.1f}s)")
+                self._held_lines.append(f"{title} ({event.elapsed_s:.1f}s)")
+                if event.elapsed_s >= _QUICK_STEP_S:
+                    self._print_held_lines()
         else:
             _print_event(event)
+
+    def _print_held_lines(self) -> None:
+        while self._held_lines:
+            _print_line(self._held_lines.pop(0))
 
     def _name_running_steps(self, interval_s: float) -> None:
         while not self._closed.wait(interval_s):
@@ -82,13 +97,12 @@ class StackBuildDisplay:
     """Shows on standard error how a stack's images are built and delivered to the nodes.
 
     It displays the reports of `orch.Images.build_and_deliver`. With `is_brief`, each build is shown as a
-    `BriefBuildLog`, which omits the output of successful steps.
+    `BriefBuildLog`, which omits the output of successful steps. An unchanged build leaves only its first line.
     """
 
     def __init__(self, *, is_brief: bool = False) -> None:
         self._is_brief = is_brief
-        self._current = ExitStack()
-        self._show_event: Callable[[BuildEvent], None] | None = None
+        self._log: BriefBuildLog | TerminalBuildProgress | None = None
         self._transfers = TransferDisplay(sys.stderr)
 
     def show(self, progress: BuildStatus | BuildEvent | TransferProgress) -> None:
@@ -97,14 +111,19 @@ class StackBuildDisplay:
             case BuildStatus(build=build, has_ended=False):
                 print(f"Building {build.image} from {without_credentials(build.context)}", file=sys.stderr, flush=True)
                 if self._is_brief:
-                    self._show_event = self._current.enter_context(closing(BriefBuildLog())).show
-                else:
-                    self._show_event = self._current.enter_context(build_display("auto"))
+                    self._log = BriefBuildLog()
+                elif sys.stderr.isatty():
+                    self._log = TerminalBuildProgress(sys.stderr)
             case BuildStatus():
-                self._current.close()
+                if self._log:
+                    if progress.is_unchanged:
+                        self._log.forget_steps()
+                    self._log.close()
                 self._transfers = TransferDisplay(sys.stderr)  # A new display counts the elapsed time from zero.
-            case BuildEvent() if self._show_event:
-                self._show_event(progress)
+            case BuildEvent() if self._log:
+                self._log.show(progress)
+            case BuildEvent():
+                _print_event(progress)
             case TransferProgress():
                 self._transfers.show(progress)
 

@@ -109,7 +109,9 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
 
 def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     """Returns the lines that ``orch plan`` prints: the changes, the placement of tasks, and the privileges."""
-    lines = format_changes(response.changes) or [f"Nothing would change in stack {name}"]
+    lines = format_changes(response.changes)
+    lines += [f"? service {each}: restarts if its build produces a new image" for each in response.built_services]
+    lines = lines or [f"Nothing would change in stack {name}"]
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")
         if placement.stops_at_canary:

@@ -16,7 +16,7 @@ from orch._connection.notices import Notice
 from orch._images.delivery import current_image, deliver
 from orch._images.transfer import TransferProgress
 from orch_model.access.image_scope import tagged_name
-from orch_model.builds.dockerfile.parser import parse
+from orch_model.builds.dockerfile.parser import Dockerfile, parse
 from orch_model.builds.errors import DockerfileError
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.order import OrderedBuild, base_label, order_builds, used_images
@@ -33,6 +33,8 @@ class BuildStatus:
     build: Build
     #: False if the build is starting, before its first event. True after its last event, whether or not it succeeded.
     has_ended: bool
+    #: Whether the build has ended with one of its `Build.previous_images`.
+    is_unchanged: bool = False
 
 
 async def plan_builds(connection: Connection, builds: Sequence[Build]) -> list[OrderedBuild]:
@@ -44,7 +46,9 @@ async def plan_builds(connection: Connection, builds: Sequence[Build]) -> list[O
     for build in by_name.values():
         try:
             require_secrets(build)
-            uses[build.image] = await _used_images(build)
+            uses[build.image] = await asyncio.to_thread(used_images, build, await read_dockerfile(build))
+        except DockerfileError as error:
+            raise FailedPrecondition(f"cannot build {build.image}", str(error)) from error
         except InvalidArgument as error:
             advice = "to deploy an image that is already built, use --no-build"
             raise InvalidArgument(error.what, error.why, "; ".join(filter(None, [error.advice, advice]))) from error
@@ -74,10 +78,12 @@ async def run_builds(
         bases = await _outside_bases(connection, each) | {base: image_ids[base] for base in each.bases.values()}
         labels = {base_label(build.image, base): image_id for base, image_id in bases.items()}
         report(BuildStatus(build, has_ended=False))
+        is_unchanged = False
         try:
             result = await run(replace(each.pinned(image_ids), labels={**build.labels, **labels}), on_event=on_progress)
+            is_unchanged = result.image_id in build.previous_images
         finally:
-            report(BuildStatus(build, has_ended=True))
+            report(BuildStatus(build, has_ended=True, is_unchanged=is_unchanged))
         image_ids[build.image] = result.image_id
         await deliver(connection, build.image, result.image_id, "", report)
 
@@ -88,11 +94,8 @@ async def _outside_bases(connection: Connection, ordered: OrderedBuild) -> dict[
     return {name: image.id for name, image in found.items() if image and is_in_no_registry(image)}
 
 
-async def _used_images(build: Build) -> dict[str, str]:
-    """Reads a build's Dockerfile, and returns the images that the build uses, as `used_images` does.
-
-    It fetches none of the build's inputs, except for a Git repository that contains the Dockerfile.
-    """
+async def read_dockerfile(build: Build) -> Dockerfile:
+    """Reads and parses a build's Dockerfile. Of the build's inputs, it fetches only a Git repository that has it."""
     if build.context and not is_remote(build.context) and not await asyncio.to_thread(os.path.isdir, build.context):
         why = f"its build context {build.context} is not a directory"
         raise InvalidArgument(f"cannot build {build.image}", why, "correct the path")
@@ -100,7 +103,4 @@ async def _used_images(build: Build) -> dict[str, str]:
     agents = build.agents if is_remote(context) else {}
     async with local_source(Build(context, dockerfile=build.dockerfile, inline=build.inline, agents=agents)) as source:
         file, text = await source.dockerfile()
-    try:
-        return await asyncio.to_thread(lambda: used_images(build, parse(text, file=file or "Dockerfile")))
-    except DockerfileError as error:
-        raise FailedPrecondition(f"cannot build {build.image}", str(error)) from error
+    return await asyncio.to_thread(parse, text, file=file or "Dockerfile")

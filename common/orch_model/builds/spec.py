@@ -12,7 +12,7 @@ IMAGE = "docker-image://"
 #: The fields of `Build` that are sent to the node unchanged.
 _OPTIONS = (
     "build_args", "labels", "target", "network", "no_cache", "no_cache_stages", "cache_from", "cache_to", "pull",
-    "hosts", "shm_bytes", "ulimits", "allow", "classic",
+    "hosts", "shm_bytes", "ulimits", "allow", "classic", "previous_images",
 )  # fmt: skip
 
 
@@ -63,6 +63,8 @@ class Build:
     no_cache_stages: Sequence[str] = ()
     #: The names of shared caches or images whose steps may be reused.
     cache_from: Sequence[str] = ()
+    #: The IDs of earlier results of this build, whose steps take precedence over every cache. Missing ones are ignored.
+    previous_images: Sequence[str] = ()
     #: The names in a registry under which to write a shared cache with every stage.
     cache_to: Sequence[str] = ()
     #: Whether to check for newer base images.

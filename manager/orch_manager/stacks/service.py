@@ -347,7 +347,8 @@ class StackApi:
             raise InvalidArgument(what, f"resolve_image is '{request.resolve_image}'", "use always, changed or never")
         running = self._running_pins(request)
         retained = running if request.resolve_image in ("changed", "never") else {}
-        retained = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **retained}
+        # Only the build can tell whether an image changes, so a plan shows the other changes of such a service.
+        retained = {image: running.get(image, Pin("(to be built)")) for image in unbuilt} | retained
         # Fail early on errors that do not depend on images.
         if not read_only:
             self._compute(self._store, request, ResolvedImages(pins=dict(retained)))

@@ -67,7 +67,6 @@ class FakeControl(ControlServicer):
     objects: dict[int, dict[str, Any]] = field(default_factory=lambda: {kind: {} for kind in _FIELDS})
     images: set[str] = field(default_factory=set)
     image_ids: dict[str, str] = field(default_factory=dict)
-    image_labels: dict[str, dict[str, str]] = field(default_factory=dict)
     watchers: list[asyncio.Queue[control.WatchEvent]] = field(default_factory=list)
     on_apply: Callable[[FakeControl], AsyncIterator[None]] | None = None
     refuse: str = ""
@@ -239,7 +238,6 @@ class FakeControl(ControlServicer):
         if request.call.HasField("image_inspect") and request.call.image_inspect.reference in self.images:
             name = request.call.image_inspect.reference
             result.image_inspect.image.id = self.image_ids.get(name, "sha256:1")
-            result.image_inspect.image.labels.update(self.image_labels.get(name, {}))
         else:
             result.error.code, result.error.message = "NOT_FOUND", "cannot find the image\nit is not here\nbuild it"
         return control.CallNodesResponse(
@@ -265,7 +263,6 @@ class FakeControl(ControlServicer):
             build_request = session.expect(build_session.REQUEST)
             self.built.append(build_request)
             self.images |= set(build_request["names"])
-            self.image_labels |= dict.fromkeys(build_request["names"], build_request.get("labels", {}))
             session.send_json(build_session.EVENT, ["started", 1, "[1/1] FROM scratch", 0])
             session.send_json(
                 build_session.RESULT, {"id": "sha256:1", "digest": "", "manifests": {}, "local_bases": {}}

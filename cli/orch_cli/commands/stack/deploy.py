@@ -370,7 +370,7 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
 async def run_plan(arguments: argparse.Namespace) -> int:
     """Runs ``orch plan``, which prints what a deploy would change without applying it.
 
-    The exit status is 0 for no changes, 1 for changes and 255 for an error.
+    The exit status is 0 for no changes, 1 for changes or for builds that may cause some, and 255 for an error.
     """
     stack = _load(arguments)
     async with connect(arguments) as cluster:
@@ -380,7 +380,8 @@ async def run_plan(arguments: argparse.Namespace) -> int:
         print_json(response)
     else:
         print("\n".join(format_plan(stack.spec.name, response)))
-    return 1 if any(change.change != CHANGE_KIND_NONE for change in response.changes) else EXIT_OK
+    has_changes = any(change.change != CHANGE_KIND_NONE for change in response.changes)
+    return 1 if has_changes or response.built_services else EXIT_OK
 
 
 DEPLOY: Final = CommandHandler(_configure_deploy, run_deploy)

@@ -417,6 +417,26 @@ def test_one_command_upgrades_a_locked_cluster(tmp_path: Path, busybox: str, man
 
 
 @pytest.mark.long
+def test_an_image_of_the_last_release_is_not_built_anew(tmp_path: Path, busybox: str) -> None:
+    """Every deploy now builds, so the first after an upgrade must produce the same image, even without a cache."""
+    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, workers=0)
+    hosts = OldHosts(playground)
+    file = Path(playground.file("{name: built, services: {web: {build: ., restart: always, stop_signal: KILL}}}"))
+    steps = "WORKDIR /app\nARG A=1\nRUN cat /proc/sys/kernel/random/uuid >id\nCOPY stack.yml .\nENV B=2\n"
+    file.with_name("Dockerfile").write_text(f"FROM test:1\n{steps}")
+    with ExitStack() as stack:
+        with old_command(hosts):
+            stack.enter_context(running_playground(playground))
+            build_test_image(playground, Path(busybox))
+            playground.orch("deploy", str(file))
+        before = task_processes(playground.running())
+        hosts.upgrade()
+        playground.orch("builder", "prune", "--force")
+        assert "Nothing to change" in playground.orch("deploy", str(file)).stdout
+        assert task_processes(playground.running()) == before
+
+
+@pytest.mark.long
 def test_the_last_old_manager_loses_power(tmp_path: Path) -> None:
     """Its node still counts as ready for a while. The status suspects its host, and --skip-down leaves it out."""
     playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, managers=3, workers=1)
