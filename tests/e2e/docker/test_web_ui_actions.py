@@ -166,14 +166,13 @@ def test_the_editor_round_trips(cluster: Playground) -> None:
     assert json.dumps(seen["source"]) in cluster.orch("stack", "inspect", "kiosk").stdout
     opened = ask(cluster, "stack-file", name="kiosk")["opened"]
     edit = preview(cluster, "deploy", "kiosk", text=text.replace("A: b", "A: c"), opened=opened)
-    assert (edit["kept"], [change["name"] for change in edit["changes"]]) == (
-        ["kiosk_key", "kiosk_page"],
-        ["kiosk_web"],
-    )
+    shipped, *declared = sorted(edit["kept"])
+    assert (shipped.rpartition("-")[0], declared) == ("kiosk_env", ["kiosk_key", "kiosk_page"])
+    assert [change["name"] for change in edit["changes"]] == ["kiosk_web"]
     edit["act"]()
     assert "ada deployed release 3" in preview(cluster, "deploy", "kiosk", text=text, opened=opened)["risks"][0]
     cluster.orch("stack", "wait", "kiosk", ok=False)
-    assert cluster.orch("exec", "kiosk_web", "cat", "/run/secrets/key").stdout == "hunter2"
+    assert cluster.orch("exec", "kiosk_web", "cat", "/run/secrets/key", "/env").stdout == "hunter2A=b"
     for command in (("service", "scale", "kiosk_web=2"), ("stack", "rollback", "kiosk", "--to", "2")):
         cluster.orch(*command)
         assert_round_trip(cluster)

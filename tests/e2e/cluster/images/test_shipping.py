@@ -57,19 +57,19 @@ def test_shipped_content_follows_deploys_and_rollbacks(trio: Playground, project
     with trio.team("cargo"):
         orch = partial(trio.orch, env=trio.user("docker", "--team=cargo"))
         arguments = ("--stack", "cargo", str(project / "stack.yml"))
-        assert "./run.sh is mounted read-only" in orch("plan", *arguments).stdout
+        assert "./run.sh is mounted read-only" in orch("plan", *arguments, ok=False).stdout
         assert "Shipping ./conf" in orch("deploy", *arguments).stderr
         assert seen() == ["one1"] * 3
         web, other = task_ids("cargo_web"), task_ids("cargo_other")
 
         os.utime(project / "conf/.site", (1000, 1000))
-        assert "shipped-conf" not in orch("plan", *arguments).stdout
+        assert "Nothing would change" in orch("plan", *arguments).stdout
         assert "Shipping" not in orch("deploy", *arguments).stderr
         assert task_ids("cargo_web") == web
 
         (project / "conf/.site").write_text("two")
         (project / "app.conf").write_text("2")
-        assert "shipped-conf" in orch("plan", *arguments).stdout
+        assert "shipped-conf" in orch("plan", *arguments, ok=False).stdout
         orch("deploy", *arguments)
         assert (seen(), task_ids("cargo_other")) == (["two2"] * 3, other)
 
