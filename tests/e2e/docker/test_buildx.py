@@ -391,7 +391,7 @@ def test_roles_and_teams_apply_over_tls(project: Project, playground: Playground
         project("rmi kiln_web")
         assert "team kiln builds only" in project.refusal("build -t bank .", member)
         assert "host's network needs" in project.refusal("build --network host .", member)
-        assert "only an admin can" in project.refusal("build -o type=oci,dest=../out.tar .", member)
+        assert "needs the admin role" in project.refusal("build -o type=oci,dest=../out.tar .", member)
         assert "denied" in project.refusal("builder prune -f", member)
     name = f"rita-{project.word}"
     reader = user_env(playground, tmp_path, name, "--role=read")
