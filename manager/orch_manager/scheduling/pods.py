@@ -13,6 +13,7 @@ from orch_manager.scheduling.volume_affinity import Affinities
 from orch_manager.state import task_states
 from orch_manager.state.pods import is_open, main_task_of, pod_tasks, running_members
 from orch_manager.state.reconcile_errors import attempt
+from orch_manager.state.volumes.anonymous import with_replica_volumes
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import slot_of
@@ -138,7 +139,7 @@ def _assemble(reader: StoreReader, pending: Mapping[str, Task], now_ms: int) -> 
     members = {main.service_name: main}
     for sidecar in running_members(reader, service)[1:]:
         name = sidecar.spec.annotations.name
-        task = live.get(name) or _placeholder_task(sidecar, members, now_ms)
+        task = live.get(name) or _placeholder_task(reader, sidecar, members, now_ms)
         if task is None:
             continue
         pod.append(task)
@@ -168,7 +169,7 @@ def _place_members(reader: StoreReader, pending: Mapping[str, Task], nodes: Node
     return [placement for placement in placements if placement.task.id in pending]
 
 
-def _placeholder_task(sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
+def _placeholder_task(reader: StoreReader, sidecar: Service, members: Mapping[str, Task], now_ms: int) -> Task | None:
     """Returns a placeholder for the task that a sidecar will get in a pod, or None if it will get none.
 
     The scheduler includes the placeholder, because the pod's node must also be eligible for a sidecar that starts
@@ -181,7 +182,8 @@ def _placeholder_task(sidecar: Service, members: Mapping[str, Task], now_ms: int
     if revision is None:
         return None
     service = sidecar if revision is sidecar else without_new_revision(sidecar)
-    return task_states.new_task(service, slot_of(target), task_id=sidecar.id, now_ms=now_ms)
+    task = task_states.new_task(service, slot_of(target), task_id=sidecar.id, now_ms=now_ms)
+    return with_replica_volumes(reader, task)
 
 
 def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:

@@ -7,22 +7,29 @@ import io
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 import orch
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import LOST, UNUSED
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.errors import FailedPrecondition
+from support.simulation.backup_harness import willing_nodes
 from support.simulation.node_harness import DOWN_S
+from support.simulation.operation_harness import transfer_outputs
 from support.simulation.shop_harness import Cluster, History, deployed, roll_back
+from support.simulation.standby_harness import Pools, with_pools
 from support.simulation.virtual_time import run
+from support.simulation.volume_harness import database
 
+Transfer = control.VolumeTransfer
 START_FIRST = {"update_config": {"order": "start-first"}, "rollback_config": {"order": "start-first"}}
 
 
@@ -271,3 +278,114 @@ def test_the_plan_names_the_data_and_the_remedies() -> None:
         assert node_id in str(placement)
 
     simulate(scenario, shop())
+
+
+@pytest.mark.parametrize("kind", [Transfer.KIND_MOVE, Transfer.KIND_EVACUATE])
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_move_takes_the_volumes_of_a_pod_along(kind: Any, replicas: int) -> None:
+    """They keep their names and their replicas."""
+    keys: dict[str, Any] = {"others": SIDECAR, "deploy": {"replicas": replicas}}
+
+    async def scenario(cluster: Cluster) -> None:
+        before = mounted(cluster)
+        source, volume = before["shop_web", 1]
+        request = Transfer(kind=kind, source=source)
+        if kind == Transfer.KIND_MOVE:
+            request.name = volume
+            request.target = min({"node0", "node1", "node2"} - {node_id for node_id, _ in before.values()})
+            request.confirmed_volumes.extend([volume, before["shop_side", 1][1]])
+        for agent in cluster.agents:
+            for node_id, name in before.values():
+                if node_id == agent.node_id:
+                    agent.volumes.volumes.add(name=name)
+        with willing_nodes():
+            await transfer_outputs(cluster, request)
+        await asyncio.sleep(30)
+        after = mounted(cluster)
+        assert {key: name for key, (_, name) in after.items()} == {key: name for key, (_, name) in before.items()}
+        assert source not in {node_id for node_id, _ in after.values()}
+        assert owned(cluster) == set(after.values())
+
+    simulate(scenario, shop(**keys))
+
+
+@with_pools
+async def test_a_failover_leaves_the_volume_behind(pools: Pools) -> None:
+    """The anonymous volume neither keeps the named one from having a standby, nor the replica from following it."""
+    cluster, spec = pools.cluster, database()
+    spec.task.container.env.append("V=2")
+    cluster.behaviour.image_volumes[spec.task.container.image] = ("/cache",)
+    await pools.deploy(spec, wait_s=30)
+    ((source, volume),) = owned(cluster)
+    target = pools.standby().node_id
+    await disconnect(cluster, source)
+    with willing_nodes(source):
+        await transfer_outputs(cluster, Transfer(kind=Transfer.KIND_FAILOVER, name="data", force=True))
+    await asyncio.sleep(120)
+    (task,) = live(cluster)
+    assert (task.node_id, task.status.state) == (target, task_states.RUNNING)
+    assert owned(cluster) == {(target, task.anonymous_volumes["/cache"])}
+    (left,) = cluster.store.find(VolumeCopy, volume=volume)
+    assert left.left_because == "shop_db.1 has left its node without its data in /cache"
+
+
+def test_a_stack_that_docker_has_deployed_keeps_its_volumes_after_a_deploy() -> None:
+    """The running task is not replaced for that."""
+
+    async def scenario(cluster: Cluster) -> None:
+        spec = shop().services[0]
+        spec.annotations.name = "shop_late"
+        spec.annotations.labels[NAMESPACE_LABEL] = "shop"
+        spec.task.ClearField("networks")
+        await cluster.manager.control.objects.create(control.CreateRequest(spec=control.Spec(service=spec)))
+        await asyncio.sleep(15)
+        running = cluster.running()
+        assert (len(running), len(owned(cluster))) == (2, 1)
+        both = shop()
+        both.services.append(spec)
+        await cluster.deploy(both)
+        assert cluster.running() == running
+        assert all(task.keeps_anonymous_volumes for task in live(cluster))
+
+    simulate(scenario, shop())
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_an_import_ends_the_wait_for_a_removed_node(*, is_named: bool) -> None:
+    """An import of a replica's named volume gives its anonymous one up. That of the anonymous one brings it back."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((node_id, volume),) = mounted(cluster).values()
+        await disconnect(cluster, node_id)
+        removal = control.RemoveRequest(kind=OBJECT_KIND_NODE, reference=node_id, force=True)
+        await cluster.manager.control.objects.remove(removal)
+        await asyncio.sleep(15)
+        with willing_nodes():
+            request = Transfer(kind=Transfer.KIND_IMPORT, name="shop_data" if is_named else volume)
+            await transfer_outputs(cluster, request, AsyncMock())
+        await asyncio.sleep(120)
+        ((new_node_id, new_volume),) = mounted(cluster).values()
+        assert (new_volume != volume) == is_named
+        assert owned(cluster) == {(new_node_id, new_volume)}
+        assert not cluster.store.find(VolumeCopy, node_id=node_id)
+
+    simulate(scenario, shop(volumes=["data:/named"] if is_named else []))
+
+
+def test_a_pod_returns_to_the_volume_of_a_sidecar_that_starts_later() -> None:
+    """The main task is placed before the sidecar has a task."""
+    others = {"side": SIDECAR["side"] | {"depends_on": {"web": {"condition": "service_started"}}}}
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        ((node_id, _),) = first.values()
+        beside = {"replicas": 3, "placement": {"constraints": [f"node.id=={node_id}"]}}
+        busy = {"busy": {"image": "box", "deploy": beside}}
+        await cluster.deploy(shop(2, others | busy, image="box"))
+        for stop in (True, False):
+            request = control.SetStackStoppedRequest(name="shop", services=["web"], stop=stop)
+            await cluster.manager.control.stacks.set_stopped(request)
+            await asyncio.sleep(30)
+        assert mounted(cluster) == first
+
+    simulate(scenario, shop(1, others, image="box"))

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
+from weakref import WeakValueDictionary
 
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
@@ -180,6 +181,7 @@ def make_harness(
     record: TaskRecord | None = None,
     pods: PodLinks | None = None,
     freezes: FreezeGate | None = None,
+    volume_users: WeakValueDictionary[str, asyncio.Event] | None = None,
 ) -> TaskHarness:
     runtime = runtime or ScriptedRuntime()
     remembered = remembered or TaskDependencies()
@@ -196,6 +198,7 @@ def make_harness(
         report=lambda _task_id, status: reported.append(status),
         pods=PodLinks() if pods is None else pods,
         freezes=freezes or FreezeGate(),
+        volume_users=WeakValueDictionary() if volume_users is None else volume_users,
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))
     if recorded is not None:

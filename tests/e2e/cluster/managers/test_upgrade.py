@@ -58,6 +58,7 @@ services:
       - -c
       - echo before; echo hello > /index.html; trap 'exit 23' USR1; nc -ll -p 7 -e cat & httpd -f -h / & wait
     ports: ["8080:80", "8007:7"]
+    volumes: [/cache]
     stop_signal: KILL
     x-orch:
       stop_delay: 0s
@@ -320,7 +321,7 @@ def check_old_worker(playground: Playground, hosts: OldHosts) -> None:
 
 
 def check_old_containers(playground: Playground) -> None:
-    """Containers that the old version of orch has started keep their DNS, logs, exec and exit codes."""
+    """Containers that the old version of orch has started keep their DNS, logs, exec, exit codes and volumes."""
     web = playground.running("app_web")
     for task in web:
         playground.orch("exec", task.id, "sh", "-c", "wget -qO- http://web/ > /proc/1/fd/1")
@@ -336,7 +337,8 @@ def check_old_containers(playground: Playground) -> None:
         lambda: [task.status.container.exit_code for task in playground.tasks("app_web")].count(23) == len(web),
         "the exit codes of the old containers",
     )
-    playground.wait_running("app_web", len(web))
+    for task in playground.wait_running("app_web", len(web)):
+        assert playground.orch("exec", task.id, "cat", "/cache/page").stdout == "kept\n"
     assert playground.get(8080) == "hello\n"
 
 
@@ -354,6 +356,8 @@ def test_upgrade_from_the_last_release(tmp_path: Path, busybox: str) -> None:
             playground.deploy("ledger", ledger.STACK.replace("PERIOD", "1s"), "--detach")
             playground.deploy("app", STACK)
             playground.orch("exec", "app_db", "sh", "-c", "echo kept > /data/rows")
+            for task in playground.running("app_web"):
+                playground.orch("exec", task.id, "sh", "-c", "echo kept > /cache/page")
             begin_releases(playground)
         ledger_node = ledger.wait_for_lease(playground)
         assert f"is to go from {OLD_VERSION} to {VERSION}" in hosts.upgrade("--dry-run").stdout

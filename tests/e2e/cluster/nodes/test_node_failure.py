@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import socket
+from pathlib import Path
 
 import pytest
 
@@ -154,3 +156,63 @@ def test_a_daemon_that_is_stopped_gets_time_to_return(healthy_cluster: Playgroun
         healthy_cluster.restart_daemon(5)
     assert before
     assert before <= {task.id for task in healthy_cluster.running("slow_web")}
+
+
+QUEUE_STACK = """\
+services:
+  queue:
+    image: queue:1
+    stop_signal: KILL
+    environment: {VERSION: %d}
+    volumes: [%s]
+    deploy:
+      restart_policy: {delay: 0s}
+      update_config: {monitor: 100ms}
+      placement: {constraints: ["node.role == worker"]}
+volumes: {data: {}}
+"""
+
+
+@pytest.mark.timeout(180)
+def test_anonymous_volumes_stay_with_their_replica(healthy_cluster: Playground, tmp_path: Path) -> None:
+    """They outlast an update, a crash, a prune and a power cut. Their data can be copied into a named volume."""
+    cluster, seen = healthy_cluster, set[str]()
+
+    def files_of_next_task() -> list[str]:
+        (task,) = wait_for(
+            lambda: [each for each in cluster.running("shop_queue") if each.id not in seen], "a task", 60
+        )
+        seen.add(task.id)
+        return cluster.orch("exec", task.id, "find", "/data", "/cache", "-type", "f").stdout.split()
+
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nVOLUME /data\n")
+    cluster.orch("image", "build", "--tag", "queue:1", str(tmp_path))
+    assert "data in /cache, /data" in str(cluster.deploy("shop", QUEUE_STACK % (1, "/cache")))
+    assert not files_of_next_task()
+    files = ["/data/job", "/cache/page"]
+    for path in files:
+        cluster.orch("exec", "shop_queue", "dd", "if=/etc/hostname", f"of={path}", "conv=fsync")
+    cluster.deploy("shop", QUEUE_STACK % (2, "/cache"))
+    assert files_of_next_task() == files
+    (task,) = cluster.running("shop_queue")
+    os.kill(task.status.container.pid, signal.SIGKILL)
+    assert files_of_next_task() == files
+    cluster.orch("stack", "stop", "shop")
+    cluster.orch("volume", "prune", "--force")
+    cluster.orch("stack", "start", "shop")
+    assert files_of_next_task() == files
+    nodes = {item.node.id: item.node.description.hostname for item in cluster.objects(types_pb2.OBJECT_KIND_NODE)}
+    cluster.power_off(nodes[task.node_id])
+    cluster.start(nodes[task.node_id])
+    assert files_of_next_task() == files
+
+    result = cluster.deploy("shop", QUEUE_STACK % (2, "/cache, data:/data"))
+    assert files_of_next_task() == ["/cache/page"]
+    for command in re.findall(r"orch (volume \w+ .*?)data\.tar", str(result)):
+        cluster.orch(*command.split(), str(tmp_path / "data.tar"))
+    assert files_of_next_task() == files
+    cluster.deploy("shop", QUEUE_STACK % (2, "/cache, data:/data"), "--renew-anon-volumes")
+    assert files_of_next_task() == ["/data/job"]
+    assert len(cluster.orch("volume", "ls", "-q").stdout.split()) == 4
+    cluster.orch("stack", "rm", "--volumes", "--yes", "shop")
+    assert not cluster.orch("volume", "ls", "-q").stdout

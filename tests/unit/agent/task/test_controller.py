@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import pytest
 
@@ -451,5 +452,27 @@ def test_a_new_owner_is_saved(tmp_path: Path) -> None:
         assert [each.task.team for each in TaskRecords(tmp_path).load()] == ["shop"]
         harness.runtime.end(0)
         await running_task
+
+    play(scenario)
+
+
+def test_a_task_waits_for_the_task_that_has_its_anonymous_volume(tmp_path: Path) -> None:
+    """It does so even if the leader has told it to start."""
+
+    async def scenario() -> None:
+        users: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
+        old, new = (make_harness(tmp_path / name, volume_users=users) for name in ("old", "new"))
+        runs = []
+        for harness, state in ((old, types.TASK_STATE_RUNNING), (new, types.TASK_STATE_READY)):
+            harness.controller.task.anonymous_volumes["/data"] = "anon-1"
+            runs.append(asyncio.create_task(harness.controller.run()))
+            await harness.until(state)
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert new.states[-1] == "READY"
+        old.runtime.end(0)
+        await new.until(types.TASK_STATE_RUNNING)
+        new.runtime.end(0)
+        await asyncio.gather(*runs)
 
     play(scenario)
