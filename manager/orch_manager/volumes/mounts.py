@@ -12,6 +12,7 @@ from orch_manager.state.volumes.copies import (
     CURRENT,
     copy_on,
     local_volumes,
+    lost_copies,
     named_volumes,
     new_copy,
 )
@@ -131,13 +132,16 @@ def other_volumes(reader: StoreReader, volumes: Sequence[str], node_id: str) -> 
     return sorted(needed.difference(volumes))
 
 
-def leave_anonymous_volumes(transaction: Transaction, volumes: Sequence[str], node_id: str) -> None:
-    """Gives up the anonymous volumes that stay on a node while the other volumes of their replicas leave it.
+def leave_anonymous_volumes(transaction: Transaction, volumes: Sequence[str], source: str, target: str) -> None:
+    """Gives up the anonymous volumes that stay behind when the named volumes of their replicas go to `target`.
 
-    A move takes them along, but a failover or a restore cannot.
+    A move takes them along, but a failover or a restore cannot. The named volumes were on `source`, or were lost.
     """
-    for task in dependents(transaction, volumes, node_id):
-        if task.slot and not set(named_volumes(task)).isdisjoint(volumes):
+    lost_nodes = {copy.node_id for volume in volumes for copy in lost_copies(transaction, volume)}
+    for node_id in sorted({source, *lost_nodes} - {target}):
+        for task in dependents(transaction, volumes, node_id):
+            if not task.slot or set(named_volumes(task)).isdisjoint(volumes):
+                continue
             for member in member_examples(transaction, task):
                 copies = (copy for copy in replica_copies(transaction, member) if copy.node_id == node_id)
                 leave_behind(transaction, [copy for copy in copies if copy.volume not in volumes], "has left its node")

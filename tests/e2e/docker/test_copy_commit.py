@@ -204,7 +204,7 @@ def test_export_and_commit_of_a_task(
     own = {".dockerenv", "etc/hosts", "etc/mtab", "run/secrets/key", "page", "data/file", "proc/1", "dev/null"}
     assert {"bin/sh", *own} & set(exported.getnames()) == {"bin/sh"}
     docker("exec", task, "true")
-    playground.orch("stack", "rm", "files")
+    playground.orch("stack", "rm", "--volumes", "--yes", "files")
     docker("rmi", "made:1")
 
 

@@ -189,7 +189,9 @@ def test_a_replaceable_replica_leaves_a_lost_node(keys: dict[str, Any]) -> None:
         assert owned(cluster) == set(after.values())
         (left,) = cluster.store.find(VolumeCopy, volume=volume)
         assert (left.state, left.left_by.stack) == (UNUSED, "shop")
-        assert "without its data in /data" in left.left_because
+        events = cluster.manager.control.events.events(control.EventsRequest(min_level=control.EVENT_LEVEL_WARNING))
+        (warning,) = [event.reason async for event in events if event.action == "left behind"]
+        assert f"without its data in /data, which stays on {node_id}" in warning
 
     simulate(scenario, shop(**keys))
 

@@ -190,10 +190,13 @@ class Playground:
         return self.orch("deploy", "--stack", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
 
     def remove_stacks(self) -> None:
-        """Removes all stacks, and waits until their tasks are gone."""
+        """Removes all stacks and their anonymous volumes, and waits until their tasks are gone."""
         names = [item.stack.annotations.name for item in self.objects(types_pb2.OBJECT_KIND_STACK)]
         if names:
+            leaves_volumes = any(service.has_anonymous_volumes for service in self.services().values())
             self.orch("stack", "rm", *names, node=self.leader())
+            if leaves_volumes:
+                self.orch("volume", "prune", "--force", node=self.leader(), ok=False)  # A node may be down.
 
     # ---- access ----------------------------------------------------------------------------------
 

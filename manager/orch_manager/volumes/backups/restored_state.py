@@ -83,6 +83,7 @@ def keep_surviving_volumes(state: State, node_id: str, volumes: Iterable[str]) -
         copy.state = CURRENT
         copy.generation = recorded.generation + 1
         copy.is_shared = lost[0].is_shared
+        copy.anonymous_path = lost[0].anonymous_path
         copy.replicas.extend(lost[0].replicas)
         state.remove(VolumeCopy, lost[0].id)
         state.put(copy)

@@ -151,8 +151,7 @@ def switch(
         OrchError: the lock has been lost.
     """
     _advance(transaction, plan, operation_id, Operation.PHASE_SUCCEEDED)
-    if plan.source != plan.target:
-        leave_anonymous_volumes(transaction, plan.volumes, plan.source)
+    leave_anonymous_volumes(transaction, plan.volumes, plan.source, plan.target)
     volume_copies.forget(transaction, plan.source, plan.absent)
     for name in filter(None, plan.kept.values()):
         volume_copies.record_found(transaction, plan.target, LocalVolume(name=name, stale_below=1))
