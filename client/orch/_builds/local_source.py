@@ -86,7 +86,7 @@ class _LocalSource(BuildSource):
         if build.inline:
             return "", build.inline
         path = build.dockerfile_path
-        advice = "create a Dockerfile, or select one with --file"
+        advice = "create a Dockerfile, or select one with `orch build --file` or with build.dockerfile"
         data = await asyncio.to_thread(read_bytes, path, DOCKERFILE_BYTES_MAX, advice)
         try:
             return _relative_path(path, build.context), decode_dockerfile(data)
