@@ -56,7 +56,7 @@ validation:
 # hooks.py expands each pattern to the pages that are not listed elsewhere, so new pages appear automatically.
 nav:
   - Home: [README.md, Quick start: repository/README.md]
-  - Guides: [guides/first-stack.md, guides/playground.md, guides/install.md, guides/etcd.md, guides/etcd-operations.md, guides/*.md]
+  - Guides: [guides/first-stack.md, guides/from-compose.md, guides/playground.md, guides/install.md, guides/etcd.md, guides/etcd-operations.md, guides/*.md]
   - Reference: [reference/cli.md, reference/compose.md, reference/services.md, reference/containers.md, reference/networks.md, reference/*.md]
   - Commands: [reference/commands/README.md, reference/commands/*.md]
   - Internals: [internals/code-map.md, internals/manager.md, internals/agent.md, internals/runtime.md, internals/network.md, internals/*.md]
