@@ -45,8 +45,7 @@ def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
 
 
 def _with_text(node: ScalarNode, text: str) -> ScalarNode:
-    was_relative = node.was_relative or not node.text.startswith(("/", "~"))
-    return replace(node, value=text, text=text, was_relative=was_relative)
+    return replace(node, value=text, text=text, was_relative=node.is_relative_path)
 
 
 def _join(directory: str, path: str) -> str:

@@ -87,6 +87,8 @@ class Project:
     configs: dict[str, Definition] = field(default_factory=dict)
     #: The volumes whose driver options bind a host directory, as (host path, read-only) by key.
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
+    #: The keys of the `bound_volumes` whose directory is written as a relative path.
+    relative_volumes: set[str] = field(default_factory=set)
     #: The driver configuration, by key, of each volume that has driver options or a driver other than ``local``.
     volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
     #: The attribute path where each route is defined, by route name (host and path). It is used to detect duplicates.
@@ -207,15 +209,9 @@ def _network_spec(view: MappingView, item: Definition, project: Project) -> Netw
         attachable=view.boolean("attachable") or False,
     )
     driver = view.text("driver")
-    if driver in ("bridge", "default"):
-        view.warn(
-            "driver",
-            f"{driver} is read as overlay",
-            "stack networks span nodes; create a node-local one with orch network create -d bridge",
-        )
-    elif driver in DIRECT_DRIVERS:
+    if driver in DIRECT_DRIVERS:
         spec.driver = driver
-    elif driver not in (None, "overlay"):
+    elif driver not in (None, "overlay", "bridge", "default"):
         is_predefined = driver in (HOST, "null", NONE)
         view.error(
             "driver",
@@ -354,6 +350,9 @@ def _read_volume_driver(view: MappingView, key: str, project: Project) -> Volume
     if file_system.is_bind and file_system.device:
         # Like Compose, resolve a relative path against the directory of the file.
         project.bound_volumes[key] = (project.path(file_system.device), "ro" in file_system.options)
+        device = options_view.scalar("device")
+        if device is not None and device.is_relative_path:
+            project.relative_volumes.add(key)
     elif options and (problem := drivers.options_problem(options)):
         hint = "for example type: nfs, device: ':/export', o: addr=SERVER"
         view.warn("driver_opts", "a service that mounts this volume cannot be deployed", problem, hint)

@@ -169,7 +169,7 @@ def _mount_volume(result: Replacement, volume: VolumeSpec, directory: str, users
         if is_new:
             shipping.locate(user, result.stack.directory)  # This refuses a link that leads out of the project.
         if is_new and not may_be_missing and not os.path.lexists(user.path):
-            advice = "create it, or set bind.create_host_path"
+            advice = "create it, or correct the path"
             raise InvalidArgument(f"{user.mark}: cannot mount {user.path}", "it does not exist", advice)
         mount.CopyFrom(Mount(type=MOUNT_TYPE_VOLUME, source=name, target=user.target, read_only=user.read_only))
         mount.volume.no_copy = True  # A bind mount gets nothing from the image either.

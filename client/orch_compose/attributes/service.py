@@ -191,7 +191,7 @@ SERVICE: Final[Table] = {
         STRING_OR_LIST, "a string is split using shell quoting; [] clears the image's CMD", merge=Merge.REPLACE
     ),
     "configs": supported(Shape.LIST | Shape.ENTRIES, children=FILE_REFERENCE, merge=Merge.BY_TARGET),
-    "container_name": warn("tasks are named by service and slot; the name becomes a network alias", SCALAR),
+    "container_name": supported(note="as a network alias; tasks are named by service and slot"),
     "cpu_count": warn("Windows only"),
     "cpu_percent": warn("Windows only"),
     "cpu_period": supported(),

@@ -26,7 +26,7 @@ NETWORK: Final[Table] = {
         "must already exist; host and none always do",
         {"name": supported(note="legacy form of `name`")},
     ),
-    "driver": supported(note="overlay, macvlan, ipvlan; bridge and default are read as overlay, with a warning"),
+    "driver": supported(note="overlay, macvlan, ipvlan; bridge and default are read as overlay"),
     "driver_opts": supported(
         Shape.PAIRS,
         "mtu; cloud-metadata; overlay: encrypted, on nodes with WireGuard, and the default on public addresses; "

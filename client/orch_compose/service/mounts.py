@@ -50,7 +50,7 @@ def read_mounts(service: MappingView, key: str, project: Project) -> list[Mount]
             written[mount.target] = node
     for mount in mounts:
         node = written[mount.target]
-        if mount.type == MOUNT_TYPE_BIND and _has_relative_source(node):
+        if mount.type == MOUNT_TYPE_BIND and _has_relative_source(node, project):
             name = f"{project.stack}_{key}"
             project.relative_mounts.append(RelativeMount(name, mount.target, mount.source, mount.read_only, node.mark))
     for node, path in service.items("tmpfs"):
@@ -61,15 +61,16 @@ def read_mounts(service: MappingView, key: str, project: Project) -> list[Mount]
     return mounts
 
 
-def _has_relative_source(entry: Node) -> bool:
-    """Returns whether an entry of ``volumes``, in the short or the long syntax, was written with a relative path."""
+def _has_relative_source(entry: Node, project: Project) -> bool:
+    """Returns whether an entry of ``volumes`` has a relative path, or names a volume that binds such a path."""
     if isinstance(entry, ScalarNode):
-        return entry.was_relative or entry.text.startswith(".")
+        name = entry.text.partition(":")[0]
+        return entry.was_relative or name.startswith(".") or name in project.relative_volumes
     view = MappingView(entry, "", Report())
     source = view.scalar("source")
-    if source is None or view.text("type") != "bind":
+    if source is None:
         return False
-    return source.was_relative or not source.text.startswith(("/", "~"))
+    return source.is_relative_path if view.text("type") == "bind" else source.text in project.relative_volumes
 
 
 def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict[str, str], project: Project) -> None:

@@ -35,6 +35,11 @@ class ScalarNode:
     #: Whether the value had a relative path, which was made absolute because it is in an included or extended file.
     was_relative: bool = field(default=False, compare=False)
 
+    @property
+    def is_relative_path(self) -> bool:
+        """Whether the value, read as a path, was written relative to its file."""
+        return self.was_relative or not self.text.startswith(("/", "~"))
+
 
 @dataclass(slots=True)
 class ListNode:

@@ -105,3 +105,14 @@ volumes:
     data, nfs = loaded.spec.services[0].task.container.mounts
     assert (data.source, nfs.volume.driver.options["device"]) == ("/stack/db/data", ":/export")
     assert loaded.builds[0].agents == {"default": "", "deploy": "/stack/db/key"}
+
+
+@pytest.mark.parametrize("entry", ["'data:/d'", "{type: volume, source: data, target: /d}"])
+@pytest.mark.parametrize(("device", "path"), [("./data", "data"), ("data", "data"), ("/srv", ""), ("~/data", "")])
+def test_a_volume_that_binds_a_relative_path_is_a_relative_mount(entry: str, device: str, path: str) -> None:
+    """No node has that directory, whether the volume is in the main file or in an included one."""
+    text = f"services: {{db: {{image: db, volumes: [{entry}]}}}}\n"
+    text += f"volumes: {{data: {{driver_opts: {{type: none, o: bind, device: {device}}}}}}}"
+    stacks = {"/stack": load(text), "/stack/db": load("include: [db/c.yml]", files={"db/c.yml": text})}
+    for directory, loaded in stacks.items():
+        assert [mount.path for mount in loaded.relative_mounts] == ([f"{directory}/{path}"] if path else [])

@@ -325,11 +325,11 @@ def test_awaited_service_restarts_only_on_failure() -> None:
 
 
 def test_container_name_and_links_become_aliases() -> None:
-    """Names that files use as host names keep resolving, with a warning."""
+    """Names that files use as host names keep resolving. Only `links` has a warning, because it orders nothing."""
     loaded = load("services: {web: {image: x, links: ['db:database']}, db: {image: y, container_name: mydb}}")
     db = loaded.spec.services[0]
     assert list(db.task.networks[0].aliases) == ["db", "mydb", "database"]
-    assert len(loaded.warnings) == 2
+    assert [warning.path for warning in loaded.warnings] == ["services.web.links"]
 
 
 def test_inactive_profiles_are_skipped_with_a_warning() -> None:

@@ -57,3 +57,10 @@ def test_options_depend_on_the_driver() -> None:
     assert dict(lan.driver_options) == {"parent": "eth0.10", "macvlan_mode": "bridge"}
     assert (safe.encrypted, odd.encrypted) == (True, False)
     assert [str(warning) for warning in loaded.warnings if "colour" in str(warning)]
+
+
+def test_the_bridge_driver_is_the_same_as_no_driver() -> None:
+    """It is Compose's default, so a file that spells it out gets the same network, and no warning."""
+    text = "services: {web: {image: x, networks: [back]}}\nnetworks: {back: {%s}}"
+    loaded = load(text % "driver: bridge")
+    assert (loaded.spec, loaded.warnings) == (load(text % "").spec, ())
