@@ -65,6 +65,13 @@ def lease_ages(playground: Playground) -> Iterator[list[float]]:
         thread.join()
 
 
+def restart_orchd(playground: Playground, number: int) -> None:
+    daemon = playground.process("orchd", number)
+    playground.playground("kill", f"node-{number}", "--part", "orchd", "--signal", "TERM")
+    wait_for(lambda: not daemon.is_alive(), "orchd to exit", LIMIT_S)
+    playground.restart_daemon(number)
+
+
 def cause_trouble(playground: Playground, trouble: str) -> None:
     leader = playground.leader()
     log = playground.node_layout(WORKER).log_file
@@ -75,12 +82,9 @@ def cause_trouble(playground: Playground, trouble: str) -> None:
         case "the leader hangs":
             playground.freeze(leader, "manager")
         case "the leader's orchd restarts":
-            playground.playground("kill", f"node-{leader}", "--part", "orchd", "--signal", "TERM")
+            restart_orchd(playground, leader)
         case "the worker's orchd restarts":
-            daemon = playground.process("orchd", WORKER)
-            playground.playground("kill", f"node-{WORKER}", "--part", "orchd", "--signal", "TERM")
-            wait_for(lambda: not daemon.is_alive(), "orchd to exit", LIMIT_S)
-            playground.restart_daemon(WORKER)
+            restart_orchd(playground, WORKER)
         case "the worker's orchd crashes":
             playground.kill("orchd", WORKER)
             playground.restart_daemon(WORKER)
