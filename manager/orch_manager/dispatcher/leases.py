@@ -79,6 +79,8 @@ class Leases:
         self._expiry_s: dict[str, dict[str, float]] = {}
         #: The volumes whose leases are not renewed because a failover is under way.
         self._stopped: Counter[str] = Counter()
+        #: When the renewals were last allowed again after a failover, by volume.
+        self._resumed_s: dict[str, float] = {}
         self._pauses = 0
         self._paused_until_s = 0.0
         #: The IDs of the nodes that have not yet confirmed lifting their fences for a pause of the leases.
@@ -93,6 +95,7 @@ class Leases:
         """Resets the lease state when this manager is elected, and records the term and the time of the election."""
         self._term, self._elected_s = self._store.term, self._clock.monotonic_s()
         self._expiry_s.clear()
+        self._resumed_s.clear()
         self._paused_until_s = 0.0
 
     def end_term(self) -> None:
@@ -347,6 +350,15 @@ class Leases:
             yield
         finally:
             self._stopped -= Counter(volumes)
+            self._resumed_s.update(dict.fromkeys(volumes, self._clock.monotonic_s()))
+
+    def was_withheld(self, volume: str) -> bool:
+        """Returns whether a failover is withholding a volume's lease, or did so less than half a lease ago.
+
+        After a failover has failed or was cancelled, the node needs that time to renew its lease.
+        """
+        since_s = self._clock.monotonic_s() - self._resumed_s.get(volume, -math.inf)
+        return volume in self._stopped or since_s < configured_lease_ms(self._store) / 1000 / 2
 
     # ---- planned losses of the quorum ----------------------------------------------------------------
 

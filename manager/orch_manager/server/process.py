@@ -220,7 +220,9 @@ class Manager:
         backup_saver = BackupSaver(self.store, backup_steps, calls, image_copies, cluster.backup, clock=self._clock)
         backup_runner = BackupRunner(self.store, backup_saver, self._clock)
         standbys = StandbyParts(self.registry, broker, calls, transfers.snapshot_locks, snapshots, image_copies)
-        failovers = AutomaticFailovers(self.store, self.registry.leases, transfers.fail_over, self._clock)
+        failovers = AutomaticFailovers(
+            self.store, self.registry.leases, transfers.fail_over, transfers.runner.cancel_for_failover, self._clock
+        )
         cluster.failover_troubles = lambda: failovers.troubles
         self.leader_services = LeaderServices(
             self.store,

@@ -18,7 +18,7 @@ from orch_model.volumes.drivers import VOLUME_NAME
 from orch_model.volumes.patterns import VolumePatterns, named_mounts
 from orch_proto.control_pb2 import NodeResponse, StackVolume
 from orch_proto.node_pb2 import LocalVolume
-from orch_proto.objects_pb2 import Service, Stack, Volume
+from orch_proto.objects_pb2 import Operation, Service, Stack, Volume
 
 
 def stack_volumes(reader: StoreReader, stack: str, listing: Sequence[NodeResponse]) -> list[StackVolume]:
@@ -66,9 +66,13 @@ class _Rules:
             entry = StackVolume(name=volume, node_id=node_id, node=node_name(self._reader, node_id), keep_reason=reason)
             if not reason and copies[node_id].is_unseen:
                 entry.obstacle = "the node is unreachable"
-            elif not reason and any(copy.HasField("lock") for copy in copies_of(self._reader, volume)):
+            elif not reason and self._is_locked(volume):
                 entry.obstacle = "it is being moved or restored"
             yield entry
+
+    def _is_locked(self, volume: str) -> bool:
+        has_locked_copy = any(copy.HasField("lock") for copy in copies_of(self._reader, volume))
+        return has_locked_copy or bool(self._reader.find(Operation, locks=volume))
 
     def _recorded_stacks(self, volume: str) -> set[str]:
         """Returns the names of the stacks that a volume belongs or belonged to, according to the store."""

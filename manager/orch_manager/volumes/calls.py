@@ -26,6 +26,7 @@ from orch_manager.state.volumes.backups import volumes_by_record
 from orch_manager.state.volumes.copies import (
     CURRENT,
     DIVERGED,
+    LOST,
     OUT_OF_USE,
     copies_of,
     copy_on,
@@ -52,12 +53,13 @@ from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import anonymous_prefix, creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, LOCAL_OPTIONS, VOLUME_NAME, FileSystem, options_problem
+from orch_model.volumes.operations import locked_volumes
 from orch_model.volumes.policies import OFF, POLICY_LABELS
 from orch_model.volumes.protection import PROTECTING_LABELS, is_on_btrfs
 from orch_proto import defaults
 from orch_proto.control_pb2 import FailoverTrouble, NodeResponse
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall, VolumeListCall, VolumePruneCall
-from orch_proto.objects_pb2 import Node, Service, Stack, Task, Volume, VolumeCopy
+from orch_proto.objects_pb2 import Node, Operation, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
 from orch_rpc.authorization import current_call
@@ -154,7 +156,8 @@ class VolumeCalls:
                 await self._store.read_barrier()  # A new leader may not have applied the latest writes to services yet.
         if call.HasField("volume_prune"):
             call.volume_prune.team = current_call().caller.team
-            locked = {copy.volume for copy in locked_copies(self._store)}
+            locked = {name for operation in self._store.all(Operation) for name in locked_volumes(operation)}
+            locked |= {copy.volume for copy in locked_copies(self._store)}
             kept = {volume for node in nodes for volume in kept_copies(self._store, node.id)}
             call.volume_prune.keep[:] = self._mounted_patterns(with_rollbacks=True) | locked | kept
             on_btrfs = self._store.find(VolumeCopy, btrfs=True)
@@ -273,8 +276,10 @@ class VolumeCalls:
         return []
 
     def _check_not_locked(self, name: str, nodes: Sequence[Node]) -> None:
-        for copy in locked_copies(self._store):
-            if copy.volume == name and any(node.id in (copy.node_id, copy.lock.target_node_id) for node in nodes):
+        has_operation = bool(self._store.find(Operation, locks=name))
+        for copy in self._store.find(VolumeCopy, volume=name):
+            is_locked = copy.HasField("lock") or (has_operation and copy.state in (CURRENT, LOST))
+            if is_locked and any(node.id in (copy.node_id, copy.lock.target_node_id) for node in nodes):
                 why = f"its copy on {node_name(self._store, copy.node_id)} is being moved or restored"
                 raise FailedPrecondition(f"cannot remove the volume {name}", why, "try again when that has finished")
 

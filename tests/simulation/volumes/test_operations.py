@@ -11,7 +11,7 @@ from orch_manager.state.volumes.copies import locked_copies
 from orch_manager.volumes.operations import locks
 from orch_manager.volumes.operations.planning import Plan
 from orch_proto import defaults
-from orch_proto.control_pb2 import ListOperationsRequest, OperationRequest, VolumeTransfer
+from orch_proto.control_pb2 import CallNodesRequest, ListOperationsRequest, OperationRequest, VolumeTransfer
 from orch_proto.objects_pb2 import Operation
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.authorization import calling_as
@@ -152,3 +152,26 @@ async def test_only_a_backup_that_a_person_asks_for_is_an_operation(harness: Har
         await command
     harness.endless = {}
     assert "volumes/shop_data" in await harness.run("shop_data")
+
+
+@simulated
+async def test_no_client_removes_the_volume_of_a_running_operation(cluster: SimulatedCluster) -> None:
+    """The leader refuses that even while the operation only copies data, and has not locked the copy yet."""
+    request = CallNodesRequest(call={"volume_remove": {"name": "data"}})
+    async with manual_operation(cluster, "data"):
+        with pytest.raises(FailedPrecondition, match="being moved or restored"):
+            await cluster.manager.control.CallNodes(request, None)
+
+
+@simulated
+async def test_a_failure_is_on_record_before_its_follower_learns_of_it(cluster: SimulatedCluster) -> None:
+    """Otherwise, the leader would refuse the next command of a script, such as the removal of the volume."""
+
+    async def fail(_run: object) -> None:
+        raise FailedPrecondition("cannot move", "the disk is full")
+
+    record = Operation(kind=Operation.KIND_MOVE, volumes=["data"])
+    run = await cluster.manager.control.transfers.runner.start("cannot move", record, fail)
+    with pytest.raises(FailedPrecondition, match="the disk is full"):
+        await run.wait()
+    assert phases(cluster) == [Operation.PHASE_FAILED]

@@ -143,7 +143,9 @@ class LeaseHarness:
         self.log.term += 1
         self.leases = Leases(self.store, self.clock, self._sessions)
         self.leases.start_term()
-        self.failovers = AutomaticFailovers(self.store, self.leases, self._fail_over, self.clock)
+        self.failovers = AutomaticFailovers(
+            self.store, self.leases, self._fail_over, lambda _: asyncio.sleep(0), self.clock
+        )
         self._tasks["leader"] = asyncio.create_task(self.failovers.run())
 
     async def _fail_over(self, volume: str, _snapshot_id: str) -> None:

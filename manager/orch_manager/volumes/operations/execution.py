@@ -85,6 +85,12 @@ def require_consent(planner: Planner, plan: Plan) -> None:
         raise FailedPrecondition(plan.what, why, "repeat the command to see the details")
 
 
+def is_leased(reader: StoreReader, plan: Plan) -> bool:
+    """Returns whether all of the source's copies have a lease, so that a failover can fence their tasks."""
+    copies = (copy_on(reader, name, plan.source) for name in plan.volumes)
+    return all(copy and copy.is_leased for copy in copies)
+
+
 def describe_volume(reader: StoreReader, plan: Plan, name: str) -> TransferredVolume:
     """Returns what a plan does to one of its volumes, for the client. It serves both before and after the switch."""
     result = TransferredVolume(
@@ -181,7 +187,11 @@ class Execution:
         self._replaced += await self.write(plan, take)
 
     async def stop_mounting_tasks(self, plan: Plan) -> None:
-        """Locks the copies, and waits until no process on a reachable node has them mounted."""
+        """Locks the copies, and waits until no process on a reachable node has them mounted.
+
+        A failed disk can keep its tasks alive for ever. A failover does not wait for those at all if they are fenced,
+        and otherwise goes ahead with a warning when the time is up.
+        """
         await self.lock(plan)
         if self._replaced:
             self.streams.say(f"Stopping {mounts.names([task for task, _ in self._replaced])}")
@@ -190,15 +200,21 @@ class Execution:
         while True:
             up = filter(self.planner.is_up, (plan.source, plan.target))
             using = await self.planner.read(mounts.mounting_tasks, plan.volumes, *up)
-            if plan.kind == Operation.KIND_FAILOVER:  # A failed disk can keep the old tasks alive for ever.
-                source = self.store.get(Node, plan.source)
-                using = [task for task in using if not task_states.is_on_failed_pool(task, source)]
-            if not using:
+            source = self.store.get(Node, plan.source)
+            may_be_stuck = plan.kind == Operation.KIND_FAILOVER and all(
+                task.node_id == plan.source and task_states.is_on_failed_pool(task, source) for task in using
+            )
+            if not using or (may_be_stuck and is_leased(self.store, plan)):
                 return
             if any(map(task_states.should_run, using)):  # A node has restarted a task while it was disconnected.
                 await self.lock(plan)
             if clock.monotonic_s() - started_s > 2 * max(map(stop_wait_ms, using)) / 1000:
-                raise FailedPrecondition(plan.what, f"{mounts.names(using)} does not stop", "check it with orch ps")
+                why = f"{mounts.names(using)} does not stop"
+                if not may_be_stuck:
+                    raise FailedPrecondition(plan.what, why, "check it with orch ps")
+                node = self.planner.node_name(plan.source)
+                await self.warn(f"{why}, and may still be serving the old data: switch {node} off")
+                return
             await asyncio.sleep(_POLL_S)
 
     async def switch(self, plan: Plan, writers: Sequence[NodeEnd], *, is_source_empty: bool = False) -> None:

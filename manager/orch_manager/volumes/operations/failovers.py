@@ -21,7 +21,7 @@ from orch_manager.volumes import mounts, placement
 from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.groups import volume_group
 from orch_manager.volumes.operations import planning
-from orch_manager.volumes.operations.execution import Execution, require_consent, start_operation
+from orch_manager.volumes.operations.execution import Execution, is_leased, require_consent, start_operation
 from orch_manager.volumes.operations.moves import execute_move, plan_move_between
 from orch_manager.volumes.operations.planner import LeaderParts, Planner
 from orch_manager.volumes.operations.planning import Plan
@@ -139,7 +139,7 @@ async def plan_failover(planner: Planner) -> Plan:
     planner.warnings += await planner.read(_warnings, plan)
     sentences = [f"The standby on {new} is from {backup_time(plan.backup_time_unix_ms)}."]
     if plan.loses_writes:
-        sentences += _describe_loss(planner, plan, copies, answer)
+        sentences += _describe_loss(planner, plan, answer)
     else:
         sentences.append(f"{old} sent it after it had stopped its tasks. Nothing is lost.")
     return replace(plan, summary=" ".join(sentences))
@@ -199,16 +199,18 @@ def _warnings(reader: StoreReader, plan: Plan) -> list[str]:
     return warnings
 
 
-def _describe_loss(planner: Planner, plan: Plan, copies: Sequence[VolumeCopy], answer: _Answer) -> list[str]:
+def _describe_loss(planner: Planner, plan: Plan, answer: _Answer) -> list[str]:
     """Returns sentences that say what has happened to the source, and what a promotion loses."""
     node = planner.store.get(Node, plan.source)
     name = planner.node_name(plan.source)
     missing = f"What was written to {', '.join(plan.volumes)} after the snapshot will be missing."
     diverged = f"It stays on {name}, in a diverged copy."
+    fenced = "The failover waits until its tasks can no longer answer." if is_leased(planner.store, plan) else ""
     if node is None:
         return [f"{name} has been removed.", missing]
     if answer is _Answer.LACKS_DATA and node.description.pool_failure:
-        return [f"{name} is up, but {node.description.pool_failure}.", missing]
+        stopped = "Its tasks are stopped first. If the disk keeps them from stopping, they may still be serving."
+        return [f"{name} is up, but {node.description.pool_failure}.", missing, diverged, fenced or stopped]
     if answer is _Answer.LACKS_DATA:
         return [f"{name} is up, but does not find the data on its disk.", missing]
     if answer is _Answer.HAS_DATA:
@@ -218,11 +220,8 @@ def _describe_loss(planner: Planner, plan: Plan, copies: Sequence[VolumeCopy], a
         state = f"{name} has been down since {backup_time(node.status.since_unix_ms)}."
     else:
         state = f"{name} was last heard at {backup_time(registry.clock.unix_ms() - int(1000 * silence_s))}."
-    if all(copy.is_leased for copy in copies):
-        serving = "The failover waits until its tasks can no longer answer."
-    else:
-        serving = "If it is only cut off, its tasks may still be serving: switch it off first."
-    return [state, missing, diverged, serving]
+    serving = "If it is only cut off, its tasks may still be serving: switch it off first."
+    return [state, missing, diverged, fenced or serving]
 
 
 async def execute_failover(execution: Execution, plan: Plan) -> None:

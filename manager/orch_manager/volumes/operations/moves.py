@@ -171,7 +171,7 @@ async def execute_move(execution: Execution, plan: Plan) -> None:
 async def _watching_pool(execution: Execution, plan: Plan) -> AsyncIterator[None]:
     """Ends the `with` block with an error if the move reads from the source's btrfs pool, and that pool has failed.
 
-    A hanging disk reports no error, so the move would otherwise hold up the volumes' failover until its idle timeout.
+    A hanging disk reports no error, so a failover that tries a move first would otherwise wait for the idle timeout.
     """
 
     async def watch() -> None:

@@ -54,8 +54,11 @@ class OperationRun:
         #: The first part of error messages.
         self.what = what
         self.task: asyncio.Task[None] | None = None
+        #: Whether the work has ended, and its error. The followers learn that only once the record is closed.
         self.has_ended = False
         self.error: OrchError | None = None
+        self.cancel_reason = "the operation was cancelled"
+        self._is_end_announced = False
         #: The outputs with their serial numbers, by which each follower knows what it has already sent.
         self._outputs: deque[tuple[int, RelayOutput]] = deque(maxlen=_KEPT_OUTPUTS)
         self._serial = 0
@@ -69,10 +72,9 @@ class OperationRun:
         self._outputs.append((self._serial, output))
         self._wake_followers()
 
-    def end(self, error: OrchError | None) -> None:
-        """Tells the followers that the operation has ended, and how."""
-        self.has_ended = True
-        self.error = error
+    def announce_end(self) -> None:
+        """Tells the followers that the operation has ended."""
+        self._is_end_announced = True
         self._wake_followers()
 
     def _wake_followers(self) -> None:
@@ -87,7 +89,7 @@ class OperationRun:
     async def follow(self) -> AsyncGenerator[RelayOutput]:
         """Yields the outputs from the beginning until the operation ends, and then raises its error, if it has one."""
         sent = 0
-        while sent < self._serial or not self.has_ended:
+        while sent < self._serial or not self._is_end_announced:
             if sent == self._serial:
                 await self._changed.wait()
             unsent = [output for serial, output in self._outputs if serial > sent]
@@ -127,11 +129,12 @@ class OperationRunner:
             await background.repeat("operations", self._step, self._wake)
         finally:
             self._is_running = False
-            tasks = [run.task for run in self._runs.values() if run.task]
-            self._runs.clear()
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            runs, self._runs = list(self._runs.values()), {}
+            for run in runs:
+                run.cancel()
+                if run.has_ended:
+                    run.announce_end()
+            await asyncio.gather(*(run.task for run in runs if run.task), return_exceptions=True)
 
     async def _step(self) -> float | None:
         await self._record_ends()
@@ -140,7 +143,9 @@ class OperationRunner:
         return _RECHECK_S if has_ended else None
 
     def _end(self, run: OperationRun, error: OrchError | None) -> None:
-        run.end(error)
+        run.has_ended, run.error = True, error
+        if run.id not in self._runs:  # The next leader closes the record.
+            run.announce_end()
         self._has_ended = True
         self._wake.set()
 
@@ -189,7 +194,7 @@ class OperationRunner:
 
     def _error_of(self, run: OperationRun, task: asyncio.Task[None]) -> OrchError | None:
         if task.cancelled():
-            return Cancelled(run.what, "the operation was cancelled") if self._is_running else _leader_changed(run.what)
+            return Cancelled(run.what, run.cancel_reason) if self._is_running else _leader_changed(run.what)
         error = task.exception()
         if error is None or isinstance(error, OrchError):
             return error
@@ -233,6 +238,20 @@ class OperationRunner:
         await self._record_ends()
         return self._store.get(Operation, operation.id) or operation
 
+    async def cancel_for_failover(self, volumes: Sequence[str]) -> None:
+        """Cancels the operations that have locked some volumes, and waits until the volumes are unlocked.
+
+        Even one that is switching is cancelled, because it may be waiting for the disk that has failed.
+        """
+        ids = {operation.id for volume in volumes for operation in self._store.find(Operation, locks=volume)}
+        runs = [self._runs[each] for each in ids if self._is_under_way(each)]
+        for run in runs:
+            run.cancel_reason = "the volume's node has lost its lease, so the volume is failing over to its standby"
+            run.cancel()
+        if tasks := [run.task for run in runs if run.task]:
+            await asyncio.wait(tasks)
+        await self._record_ends()
+
     async def _find(self, what: str, reference: str) -> Operation:
         with translate_errors(what):
             await self._store.read_barrier()
@@ -256,12 +275,18 @@ class OperationRunner:
         return [copy for copy in locked_copies(reader) if not self._is_under_way(copy.lock.operation_id)]
 
     async def _record_ends(self) -> None:
-        if self._unrecorded_ends(self._store) or self._abandoned_copies(self._store):
-            with translate_errors("cannot record the end of an operation"):
-                await self._store.update(self._write_ends, reason="end operation")
-        for run in list(self._runs.values()):
-            if run.has_ended and self._store.get(Operation, run.id) is None:
-                del self._runs[run.id]
+        """Closes the records first and then tells the followers, so that their next command finds the volumes free."""
+        ended = [run for run in self._runs.values() if run.has_ended]
+        try:
+            if self._unrecorded_ends(self._store) or self._abandoned_copies(self._store):
+                with translate_errors("cannot record the end of an operation"):
+                    await self._store.update(self._write_ends, reason="end operation")
+        finally:
+            for run in ended:
+                run.announce_end()
+        for run in ended:
+            if self._store.get(Operation, run.id) is None:
+                self._runs.pop(run.id, None)
 
     def _write_ends(self, transaction: Transaction) -> None:
         """Closes the records of operations that no longer run, unlocks their copies, and deletes the oldest records."""

@@ -14,7 +14,7 @@ from orch_manager.clock import Clock
 from orch_manager.dispatcher.leases import Leases, has_failover
 from orch_manager.state.task_states import node_is_up
 from orch_manager.state.volumes.backups import volumes_of_records
-from orch_manager.state.volumes.copies import copies_of, copy_on, node_name
+from orch_manager.state.volumes.copies import copies_of, node_name
 from orch_manager.state.volumes.fencing import unfenceable_volumes
 from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers, has_standby
 from orch_manager.store.store import Store
@@ -60,14 +60,6 @@ def refusal_reason(reader: StoreReader, group: VolumeGroup, ended_unix_ms: int) 
     return ""
 
 
-def _lease_refusal(reader: StoreReader, copy: VolumeCopy) -> str:
-    """Returns why the tasks of a copy on a silent node cannot be assumed to be fenced, or an empty string."""
-    if not copy.is_leased:
-        node = node_name(reader, copy.node_id)
-        return f"{node} had no lease for {copy.volume} when it was last heard, so its tasks may still be serving"
-    return f"{copy.volume} is being moved or restored" if copy.HasField("lock") else ""
-
-
 class AutomaticFailovers:
     """Fails volumes over when their leases have expired, and reports those that could not fail over.
 
@@ -75,6 +67,7 @@ class AutomaticFailovers:
         store: the cluster state.
         leases: knows when each lease ends.
         fail_over: switches a volume's group to a snapshot, given the volume's name and the snapshot's ID.
+        cancel_operations: cancels the operations that have locked some volumes.
         clock: the time source.
     """
 
@@ -83,11 +76,13 @@ class AutomaticFailovers:
         store: Store,
         leases: Leases,
         fail_over: Callable[[str, str], Awaitable[object]],
+        cancel_operations: Callable[[Sequence[str]], Awaitable[object]],
         clock: Clock,
     ) -> None:
         self._store = store
         self._leases = leases
         self._fail_over = fail_over
+        self._cancel_operations = cancel_operations
         self._clock = clock
         #: The volumes that would not fail over now. It is replaced, never changed, so threads may read it.
         self.troubles: Sequence[FailoverTrouble] = ()
@@ -135,7 +130,7 @@ class AutomaticFailovers:
         """Offers missing leases, starts the failovers that are due, and updates `troubles`.
 
         There can be thousands of copies, so it yields to the event loop between them. A copy may change meanwhile,
-        which is why `_decide` reads it again.
+        which is why `_is_silent` reads it again.
         """
         copies = await self._store.read_in_thread("", partial(self._copies, records)) if records else []
         if copies and self._prediction_due_s <= self._clock.monotonic_s():
@@ -219,40 +214,45 @@ class AutomaticFailovers:
 
         `decided` collects this round's reasons by volume, so that each group is searched once.
         """
-        if copy.volume in self._running or copy.lock.is_failover:
+        if copy.volume in self._running or copy.lock.is_failover or self._leases.was_withheld(copy.volume):
             return self._failures.get(copy.id, "")
         if copy.volume not in decided:
             try:
                 group = await self._store.read_in_thread("", partial(group_of, self._store, copy.volume))
             except OrchError as error:
                 return error.why
-            is_due, why = self._decide(group)
+            is_silent = self._is_silent(group)
+            why = (self._lease_refusal(group) or self._refusal(group)) if is_silent else ""
             decided.update(dict.fromkeys(group.volumes, why))
-            if is_due and self._running.isdisjoint(group.volumes):
+            if is_silent and not why and self._running.isdisjoint(group.volumes):
                 self._running.update(group.volumes)
                 tasks.create_task(self._attempt(copy, group), name="failover")
         return decided[copy.volume] or self._failures.get(copy.id, "")
 
-    def _decide(self, group: VolumeGroup) -> tuple[bool, str]:
-        """Returns whether a group may fail over now, and if not, why. The reason is empty while a lease is valid."""
-        copies = [copy_on(self._store, name, group.node_id) or VolumeCopy() for name in group.volumes]
-        if VolumeGroup.from_copies(self._store, copies) != group:
-            return False, ""  # The group has changed since the search, so the next round decides.
-        leased = [copy for copy in copies if copy.is_leased]
-        if self._leases.wait_s(leased):
-            return False, ""
-        lease_refusals = (_lease_refusal(self._store, copy) for copy in copies if has_failover(self._store, copy))
-        why = next(filter(None, lease_refusals), "") or self._refusal(group)
-        return not why, why
+    def _is_silent(self, group: VolumeGroup) -> bool:
+        """Returns whether a group has no valid lease. If it has changed since the search, the next round decides."""
+        copies = [self._store.get(VolumeCopy, copy.id) or VolumeCopy() for copy in group.copies]
+        is_unchanged = VolumeGroup.from_copies(self._store, copies) == group
+        return is_unchanged and not self._leases.wait_s(copy for copy in copies if copy.is_leased)
+
+    def _lease_refusal(self, group: VolumeGroup) -> str:
+        """Returns why the tasks of a group on a silent node cannot be assumed to be fenced, or an empty string."""
+        for copy in group.copies:
+            if has_failover(self._store, copy) and not copy.is_leased:
+                why = f"{node_name(self._store, copy.node_id)} had no lease for {copy.volume} when it was last heard"
+                return f"{why}, so its tasks may still be serving"
+        return ""
 
     async def _attempt(self, copy: VolumeCopy, group: VolumeGroup) -> None:
         try:
             # A renewal may have come since this task was created. From this check to `end`, nothing is awaited.
-            is_due, _ = self._decide(group)
-            if is_due:
+            if self._is_silent(group) and not self._refusal(group):
                 with CancellationGuard():
                     async with self._leases.end(group.volumes):
                         _log.warning("volume.failing_over", volumes=list(group.volumes), node=group.node_id)
+                        # Once a failover has failed, a restore may be the only way out, so a retry cancels nothing.
+                        if not any(each.id in self._failures for each in group.copies):
+                            await self._cancel_operations(group.volumes)
                         await self._fail_over(copy.volume, group.standby.snapshot_id)
         except Exception as error:
             if isinstance(error, OrchError):
@@ -260,7 +260,5 @@ class AutomaticFailovers:
             else:
                 background.report_error("failovers", error)
             self._failures[copy.id] = error.why if isinstance(error, OrchError) else "see the leader's log"
-            # Pause before the next attempt, so that a node that has returned can renew its lease.
-            await asyncio.sleep(configured_lease_ms(self._store) / 1000 / 2)
         finally:
             self._running.difference_update(group.volumes)

@@ -296,7 +296,7 @@ class ProgramNode(SimulatedAgent):
             await _until(local, lambda: False)
         await pod.wait_for_target_drain()
         await pod.stop_sidecars()
-        await asyncio.sleep(_STEP_S)
+        await asyncio.sleep(_STEP_S + self.behaviour.stop_s)
 
     def _scan_ports(self, local: _Local) -> None:
         members = (each for each in self.processes.values() if local.task.id in (each.task_id, each.target_id))
