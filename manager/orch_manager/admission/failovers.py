@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.fencing import unfenceable_volumes
-from orch_manager.state.volumes.protection import has_enough_managers
+from orch_manager.state.volumes.protection import configured_lease_ms, has_enough_managers
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Volume
 from orch_rpc.errors import FailedPrecondition
+from orch_support.units import format_duration_ms
 
 
 def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
@@ -28,6 +29,29 @@ def check_new_failover(reader: StoreReader, record: Volume, what: str) -> None:
             "the tasks that mount it stop answering without a quorum"
         )
         raise FailedPrecondition(what, why, "add managers with `orch node promote NODE`, or use standby alone")
+
+
+def check_max_loss(record: Volume, lease_ms: int, what: str) -> None:
+    """Checks that a volume's `max_loss` leaves room for a lease that is longer than the default.
+
+    Raises:
+        FailedPrecondition: the loss counts until the lease ends, so the volume might never fail over.
+    """
+    least_ms = record.spec.standby_ms + defaults.FAILOVER_LOSS_MARGIN_MS + lease_ms - defaults.LEASE_MS
+    if record.spec.HasField("failover") and record.spec.failover.max_loss_ms < least_ms:
+        why = (
+            f"with a failover lease of {format_duration_ms(lease_ms)}, "
+            f"volume {name_of(record)} needs a max_loss of at least {format_duration_ms(least_ms)}"
+        )
+        advice = "raise its max_loss, or choose a shorter lease with orch cluster update --failover-lease"
+        raise FailedPrecondition(what, why, advice)
+
+
+def check_longer_lease(reader: StoreReader, lease_ms: int, what: str) -> None:
+    """Runs `check_max_loss` for every volume, if `lease_ms` is longer than the cluster's present setting."""
+    if lease_ms > configured_lease_ms(reader):
+        for record in reader.find(Volume, btrfs=True):
+            check_max_loss(record, lease_ms, what)
 
 
 def check_fencing(before: StoreReader, after: StoreReader, what: str) -> None:

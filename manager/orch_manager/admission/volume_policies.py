@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 
 from orch_manager.admission import validation
-from orch_manager.admission.failovers import check_fencing, check_new_failover
+from orch_manager.admission.failovers import check_fencing, check_longer_lease, check_max_loss, check_new_failover
 from orch_manager.admission.policy_warnings import policy_warnings
 from orch_manager.clock import IdSource
 from orch_manager.state.owners import owner_by_name
@@ -18,16 +18,16 @@ from orch_manager.state.pods import pod_services
 from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.backups import settings_of, volumes_by_record
 from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name, require_room, volume_sources
-from orch_manager.state.volumes.protection import policies_of
+from orch_manager.state.volumes.protection import configured_lease_ms, policies_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_model.services.modes import is_global, mention
+from orch_model.services.modes import is_global, is_standalone, mention
 from orch_model.services.revisions import has_fallback, is_stable, without_new_revision
 from orch_model.volumes.drivers import is_local_driver
 from orch_model.volumes.policies import POLICIES, POLICY_LABELS, SLOT, record_name
 from orch_model.volumes.protection import has_policy, is_protected, protection_noun
-from orch_proto.objects_pb2 import Service, Volume
+from orch_proto.objects_pb2 import Cluster, Service, Volume
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -57,6 +57,10 @@ def check_policies(reader: StoreReader, written: Iterable[StoreObject], what: st
             old = policies_of(reader, name_of(item))
             if any(policy.is_set(old) != policy.is_set(item.spec) for policy in POLICIES):
                 changed[name_of(item)] = item
+            if (old.standby_ms, old.failover) != (item.spec.standby_ms, item.spec.failover):
+                check_max_loss(item, configured_lease_ms(reader), what)
+        elif isinstance(item, Cluster):
+            check_longer_lease(reader, configured_lease_ms(after), what)
     for name, volumes in volumes_by_record(reader, changed.values()).items():
         _check_change(reader, changed[name], volumes, what)
     for service in filter(_is_lasting, chain(mounting_services, _services_that_mount(after, changed))):
@@ -155,9 +159,12 @@ def _check_mounting_service(reader: StoreReader, service: Service, what: str) ->
 def _check_group(reader: StoreReader, service: Service, what: str) -> None:
     """Checks that either all or none of the named volumes of a service and its pod have a standby.
 
-    Otherwise a failover would leave some of the pod's data behind.
+    Otherwise a failover would leave some of the pod's data behind. Standalone containers are exempt, because no
+    failover takes them along.
     """
-    members = filter(_is_lasting, pod_services(reader, service))
+    members = list(filter(_is_lasting, pod_services(reader, service)))
+    if all(map(is_standalone, members)):
+        return
     names = {record_name(source) for member in members for source in volume_sources(member.spec.task)}
     covered = sorted(name for name in names if policies_of(reader, name).standby_ms)
     if covered and (missing := ", ".join(sorted(names.difference(covered)))):

@@ -198,15 +198,23 @@ def test_nodes_end_up_with_the_current_state(steps: list[tuple[str, int, int]], 
         run(scenario())
 
 
-def test_nodes_learn_that_a_peer_is_down_and_that_its_volume_has_failed_over() -> None:
+@pytest.mark.parametrize("mounted_by", ["the task", "its sidecar"])
+def test_nodes_learn_that_a_peer_is_down_and_that_its_volume_has_failed_over(mounted_by: str) -> None:
     """The task leaves the load balancers, but stays listed, so that each node can decide when to reset connections."""
 
     async def scenario() -> None:
         app, db = service("app", "a"), service("db", "a")
         writer = task(db, 2, node_id_of(1))
-        writer.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
+        side = service("side")
+        side.spec.task.container.namespaces.network = "service:db"
+        sidecar = task(side, 2, writer.node_id)
+        sidecar.target_task_id = writer.id
+        mounting = writer if mounted_by == "the task" else sidecar
+        mounting.spec.container.mounts.add(type=MOUNT_TYPE_VOLUME, source="data", target="/data")
         data = new_copy("data", writer.node_id)
-        async with attached(2, network("a"), app, db, task(app, 1, node_id_of(0)), writer, data) as harness:
+        async with attached(
+            2, network("a"), app, db, side, task(app, 1, node_id_of(0)), writer, sidecar, data
+        ) as harness:
 
             async def flags() -> tuple[bool, bool]:
                 await harness.settle()

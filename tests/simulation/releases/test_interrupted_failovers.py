@@ -152,7 +152,7 @@ def test_a_cancelled_failover_gives_the_lease_back(after_s: float) -> None:
     """The lease has run out only because the failover withheld it, so no automatic failover follows."""
 
     async def scenario() -> None:
-        async with deployed(AUTOMATIC) as (world, old, new):
+        async with deployed(AUTOMATIC) as (world, old, _):
             request = VolumeTransfer(kind=VolumeTransfer.KIND_FAILOVER, name=DATA, skip_move=True, force=True)
             with patch.object(Execution, "stage_snapshot", lambda *_: asyncio.Future()):
                 failing_over = asyncio.create_task(world.transfer(request))

@@ -71,6 +71,15 @@ def test_a_mount_shared_with_an_unfenced_service_is_refused_in_either_order(case
             admit(second, first)
 
 
+def test_a_container_may_mount_a_restored_volume_beside_one_with_a_standby() -> None:
+    """A failover leaves containers behind anyway, so only a service needs a standby for each of its volumes."""
+    comparing = service("diff", VOLUME, "trial")
+    with pytest.raises(FailedPrecondition, match="give trial a standby too"):
+        admit(comparing)
+    comparing.spec.task.standalone.SetInParent()
+    admit(comparing)
+
+
 def test_a_container_cannot_borrow_an_anonymous_volume_of_a_fenced_one() -> None:
     borrower = service("app", anonymous_name(CONTAINER_ID, "/run"))
     borrower.spec.task.standalone.SetInParent()

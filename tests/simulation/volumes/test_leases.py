@@ -17,19 +17,22 @@ from orch_agent.errors import TaskFailure
 from orch_consensus.datastore import Member
 from orch_consensus.errors import ConsensusError, ExternalDatastoreError
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED, new_copy
-from orch_manager.store.tables import StoreReader
+from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.groups import VolumeGroup
 from orch_manager.volumes.standbys.groups import group_of
 from orch_proto import defaults
+from orch_proto.control_pb2 import UpdateRequest
 from orch_proto.dispatcher_pb2 import LeaseRequest
 from orch_proto.objects_pb2 import NODE_STATE_DOWN, Node, Volume, VolumeCopy
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER, ContainerSpec, ServiceSpec, StackSpec
-from orch_proto.types_pb2 import MOUNT_TYPE_BIND
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND, ObjectKind
+from orch_rpc.callers import LOCAL
 from orch_rpc.errors import OrchError, Unavailable
 from support.simulation.cluster import stack
 from support.simulation.lease_harness import OLD, STANDBY, VOLUME, LeaseHarness, leased, new_controller, now_s
 from support.simulation.node_harness import running_cluster
+from support.simulation.team_harness import call_as
 from support.simulation.virtual_time import run
 from support.simulation.volume_harness import database
 
@@ -493,6 +496,30 @@ def test_failover_is_refused_where_it_would_not_be_safe() -> None:
             with pytest.raises(OrchError, match=message):
                 await cluster.apply(spec)
         await cluster.apply(with_failover(database_with(mounts=[socket | {"read_only": True}])))
+        await cluster.finish()
+
+    run(scenario())
+
+
+def test_a_longer_lease_needs_a_larger_max_loss() -> None:
+    """The loss counts until the lease ends, so the volume could never fail over. Either change is refused."""
+
+    async def scenario() -> None:
+        cluster = await running_cluster(1, stack(), nodes=3)
+
+        async def set_lease(lease_ms: int) -> None:
+            stored = cluster_of(cluster.store)
+            request = UpdateRequest(kind=ObjectKind.OBJECT_KIND_CLUSTER, id=stored.id)
+            request.spec.cluster.CopyFrom(stored.spec)
+            request.spec.cluster.dispatcher.failover_lease_ms = lease_ms
+            await call_as(cluster, LOCAL, "Update", request)
+
+        await cluster.apply(with_failover(database(), max_loss_ms=300_000))
+        with pytest.raises(OrchError, match="max_loss of at least 5m1s"):
+            await set_lease(145_000)
+        await set_lease(144_000)
+        with pytest.raises(OrchError, match="max_loss of at least 5m"):
+            await cluster.apply(with_failover(database(), max_loss_ms=299_000))
         await cluster.finish()
 
     run(scenario())
