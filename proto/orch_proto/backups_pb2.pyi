@@ -167,8 +167,13 @@ class BackupSettings(_message.Message):
     META_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     RECOVERY_KEY_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     recovery_key: _builtins.str
+    generation: _builtins.int
+    """When the cluster first set a target or last resumed backups, raised above every generation that the target then
+    had. A cluster does not write to a target that has backups of a newer generation than its own.
+    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -180,10 +185,11 @@ class BackupSettings(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         target: Global___BackupTarget | None = ...,
         recovery_key: _builtins.str = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "recovery_key", b"recovery_key", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "id", b"id", "meta", b"meta", "recovery_key", b"recovery_key", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -266,7 +272,7 @@ class LastingFailure(_message.Message):
     why: _builtins.str
     advice: _builtins.str
     code: _builtins.str
-    """One of the error codes that are listed for BackupCall, or empty."""
+    """One of the error codes that are listed for BackupCall, another value of orch_model.backups.causes.Cause, or empty."""
     def __init__(
         self,
         *,
@@ -300,6 +306,7 @@ class SavedBackup(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     IMAGE_IDS_FIELD_NUMBER: _builtins.int
     BASE_IMAGES_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     repository: _builtins.str
     time_unix_ms: _builtins.int
@@ -310,6 +317,8 @@ class SavedBackup(_message.Message):
     """How long the tasks that mount the volume were frozen."""
     team: _builtins.str
     """The team that owned the volume. Empty for the administrators."""
+    generation: _builtins.int
+    """The BackupSettings.generation of the cluster that made the backup."""
     @_builtins.property
     def group(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of all volumes that were saved together in the same consistent snapshot."""
@@ -336,10 +345,11 @@ class SavedBackup(_message.Message):
         group: _abc.Iterable[_builtins.str] | None = ...,
         image_ids: _abc.Iterable[_builtins.str] | None = ...,
         base_images: _abc.Iterable[_builtins.str] | None = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "group", b"group", "id", b"id", "image_ids", b"image_ids", "pause_ms", b"pause_ms", "repository", b"repository", "size_bytes", b"size_bytes", "team", b"team", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "generation", b"generation", "group", b"group", "id", b"id", "image_ids", b"image_ids", "pause_ms", b"pause_ms", "repository", b"repository", "size_bytes", b"size_bytes", "team", b"team", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -394,7 +404,9 @@ class BackupCall(_message.Message):
         exists.
         """
         STEP_LIST: BackupCall._Step.ValueType  # 2
-        """Returns the complete backups, oldest first. Writes nothing, not even a lock."""
+        """Returns the complete backups, oldest first. Writes nothing, not even a lock. For the repository "state", only the
+        newest are returned, and the last one has the `image_ids` of all.
+        """
         STEP_SAVE_VOLUMES: BackupCall._Step.ValueType  # 3
         """Takes one consistent snapshot of the volumes of all `repositories`, and saves each volume to its repository."""
         STEP_SAVE_STATE: BackupCall._Step.ValueType  # 4
@@ -425,7 +437,9 @@ class BackupCall(_message.Message):
     exists.
     """
     STEP_LIST: BackupCall.Step.ValueType  # 2
-    """Returns the complete backups, oldest first. Writes nothing, not even a lock."""
+    """Returns the complete backups, oldest first. Writes nothing, not even a lock. For the repository "state", only the
+    newest are returned, and the last one has the `image_ids` of all.
+    """
     STEP_SAVE_VOLUMES: BackupCall.Step.ValueType  # 3
     """Takes one consistent snapshot of the volumes of all `repositories`, and saves each volume to its repository."""
     STEP_SAVE_STATE: BackupCall.Step.ValueType  # 4

@@ -14,7 +14,7 @@ from orch_agent.backups.markers import MARKER_STEPS, serve_marker
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.restic import memory_file
 from orch_agent.backups.snapshots.interface import Snapshotter
-from orch_agent.backups.state import append_to_state
+from orch_agent.backups.state import append_to_state, short_listing
 from orch_agent.client_stream import ClientStream
 from orch_agent.client_threads import run_for_client
 from orch_agent.errors import RelayFailed
@@ -90,7 +90,8 @@ class BackupCalls:
             await repository.open(create=creates)
         match call.step:
             case BackupCall.STEP_CREATE | BackupCall.STEP_LIST:
-                return await step.repository.backups()
+                backups = await step.repository.backups()
+                return short_listing(backups) if step.repository.name == STATE else backups
             case BackupCall.STEP_SAVE_VOLUMES:
                 return await self._save_volumes(step)
             case BackupCall.STEP_SAVE_STATE:
@@ -162,7 +163,7 @@ async def _forget(call: BackupCall, repository: ResticRepository) -> list[SavedB
     if call.prune:
         await repository.prune()
     # Each command spends half a second on the password, and the leader needs only this list.
-    return await repository.backups() if repository.name == STATE else []
+    return short_listing(await repository.backups()) if repository.name == STATE else []
 
 
 def _only(ids: Sequence[str]) -> str:

@@ -1,9 +1,10 @@
-"""Reads the cluster's state from a backup target, on a host that has no cluster yet."""
+"""Reads the cluster's state from a backup target, on a host that has no cluster yet, and lists its backups."""
 
 from __future__ import annotations
 
 import io
 import time
+from collections.abc import Sequence
 from functools import partial
 from typing import IO, Final
 
@@ -16,6 +17,8 @@ from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupTarget, SavedBackup
 
 _PUT_BACK: Final = "put back an earlier version of the directory `state` at the target"
+#: More than the default minimum age keeps at one backup a minute.
+_LISTED_STATES: Final = 20_000
 
 
 async def read_newest_state(
@@ -45,6 +48,26 @@ async def read_newest_state(
         advice = f"try the state before it: {at_option(earlier[-1])}" if earlier else _PUT_BACK
         raise RelayFailed(error.code, error.reason, advice) from error
     return newest, file.getvalue(), repository.warnings + warnings
+
+
+def short_listing(states: Sequence[SavedBackup]) -> list[SavedBackup]:
+    """Returns the newest backups of the state, in a form that fits into one message.
+
+    The leader only needs to know which images any state names, so the last entry has all of those.
+    """
+    listed = [
+        SavedBackup(
+            id=each.id,
+            repository=each.repository,
+            time_unix_ms=each.time_unix_ms,
+            size_bytes=each.size_bytes,
+            generation=each.generation,
+        )
+        for each in states[-_LISTED_STATES:]
+    ]
+    if listed:
+        listed[-1].image_ids.extend(sorted({image_id for each in states for image_id in each.image_ids}))
+    return listed
 
 
 def append_to_state(file: IO[bytes], data: bytes) -> None:

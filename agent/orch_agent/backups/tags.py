@@ -16,7 +16,9 @@ from orch_proto.backups_pb2 import SavedBackup
 OWN_TAG: Final = "orch"
 #: As restic shows IDs. After a backup, restic 0.14 reports no more of them.
 ID_LENGTH: Final = 8
-_TAG: Final = re.compile(r"(size|pause_ms)=\d{1,18}|(team|group|image)=[\w.:-]{1,255}|base=[\w.:/@-]{1,1024}", re.ASCII)
+_TAG: Final = re.compile(
+    r"(size|pause_ms|generation)=\d{1,18}|(team|group|image)=[\w.:-]{1,255}|base=[\w.:/@-]{1,1024}", re.ASCII
+)
 
 
 class ResticSnapshot(msgspec.Struct):
@@ -30,6 +32,8 @@ class ResticSnapshot(msgspec.Struct):
 def to_options(backup: SavedBackup) -> list[str]:
     """Returns the options of ``restic backup`` that describe a backup."""
     tags = [OWN_TAG, f"size={backup.size_bytes}", f"pause_ms={backup.pause_ms}"]
+    if backup.generation:
+        tags.append(f"generation={backup.generation}")
     if backup.team:
         tags.append(f"team={backup.team}")
     tags += [f"group={volume}" for volume in backup.group]
@@ -56,6 +60,7 @@ def _to_backup(repository: str, snapshot: ResticSnapshot) -> SavedBackup:
         time_unix_ms=round(snapshot.time.timestamp() * 1000),
         size_bytes=max(map(int, values["size"]), default=0),
         pause_ms=max(map(int, values["pause_ms"]), default=0),
+        generation=max(map(int, values["generation"]), default=0),
         team=next(iter(values["team"]), ""),
         group=values["group"],
         image_ids=values["image"],

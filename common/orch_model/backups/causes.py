@@ -16,6 +16,10 @@ class Cause(StrEnum):
     WRONG_KEY = "UNAUTHENTICATED"
     DAMAGED = "DATA_LOSS"
     OTHER = ""
+    #: The leader's own: another cluster has resumed backups to the target.
+    TAKEN_OVER = "TAKEN_OVER"
+    #: The leader's own: the backup is complete, but old ones could not be removed.
+    RETENTION = "RETENTION"
 
 
 #: These are faults of the whole target, and not of one repository.

@@ -61,7 +61,7 @@ def backup_problems(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             )
         if paused_since_ms:
             continue
-        if record.failure.code in TARGET_CAUSES:
+        if record.failure.code in (*TARGET_CAUSES, Cause.TAKEN_OVER):
             blocked.append(record)
         elif record.HasField("failure") or is_overdue(record, snapshot.now_unix_ms):
             yield _missed(snapshot, record)
@@ -75,7 +75,7 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
     advice = sentence(latest.advice)
     if latest.code == Cause.DENIED:
         advice += " To do that, repeat `orch backup target set URL` with all its options."
-    return ClusterProblem(
+    problem = ClusterProblem(
         BROKEN_TARGET,
         Severity.WARNING,
         "cluster",
@@ -87,6 +87,9 @@ def _broken_target(records: Sequence[BackupRecord]) -> ClusterProblem:
         since_unix_ms=min(record.failure.since_unix_ms for record in records),
         impact=Impact(None, "has failed"),
     )
+    if latest.code == Cause.TAKEN_OVER:  # Only an administrator knows which of the advice's commands is right.
+        return replace(problem, severity=Severity.CRITICAL, command="")
+    return problem
 
 
 def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:
@@ -98,9 +101,12 @@ def _missed(snapshot: Snapshot, record: BackupRecord) -> ClusterProblem:
     if record.last.time_unix_ms:
         last = f"the last good one is {duration(snapshot.now_unix_ms - record.last.time_unix_ms)} old"
     trouble = "a failed" if record.HasField("failure") else "an overdue"
+    summary = f"has {trouble} backup, and {last}"
+    if record.failure.code == Cause.RETENTION and not is_overdue(record, snapshot.now_unix_ms):
+        summary = "has old backups that cannot be removed"
     return replace(
         _about(snapshot, record, "run"),
-        summary=f"has {trouble} backup, and {last}",
+        summary=summary,
         cause=record.failure.why or "no backup has finished in time",
         advice=sentence(record.failure.advice or "run one now, and see what blocks it"),
         since_unix_ms=record.failure.since_unix_ms or record.overdue_at_unix_ms,

@@ -45,6 +45,8 @@ def _bare_events(change: Event) -> Iterator[ClusterEvent]:
     if isinstance(new, BackupRecord):
         yield from _record_events(old if isinstance(old, BackupRecord) else BackupRecord(), new)
     elif change.kind is BackupSettings:
+        if isinstance(old, BackupSettings) and isinstance(new, BackupSettings) and old.generation != new.generation:
+            return  # Backups were resumed.
         action = "backup target set" if new else "backup target removed"
         yield ClusterEvent(level=control.EVENT_LEVEL_CHANGE, action=action)
     elif isinstance(old, Cluster) and isinstance(new, Cluster):

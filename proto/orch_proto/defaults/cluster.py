@@ -520,7 +520,7 @@ BACKUPS_PER_NODE: Final = _group.add(
     "backups of volumes that run at once on a node", 2, "count", "limit", "one slow backup holds up no other"
 )
 BACKUP_PERMIT_MS: Final = _group.add(
-    "longest time that one backup delays those of other nodes or of the cluster's state",
+    "longest time that one backup delays those of other volumes or of the cluster's state",
     600_000,
     "ms",
     "limit",

@@ -495,3 +495,47 @@ async def test_a_backup_that_is_still_running_does_not_stop_the_schedule(harness
     harness.calls.clear()
     await asyncio.sleep(120)
     assert (harness.count(SAVE), harness.count(SAVE, "volumes/shop_logs")) == (0, 2)
+
+
+@with_target
+async def test_a_cluster_stops_writing_once_its_replacement_has_resumed_backups(harness: Harness) -> None:
+    """This is an old manager that was switched on again. Only a forced resume takes the target back."""
+    await harness.protect()
+    states = harness.repositories["state"]
+    theirs = states[-1].generation + 3_600_000  # Its clock is ahead.
+    states.append(SavedBackup(id="restored", time_unix_ms=states[-1].time_unix_ms + 1, generation=theirs))
+    await asyncio.sleep(60)
+    harness.calls.clear()
+    with pytest.raises(FailedPrecondition, match="taken over"):
+        await harness.run()
+    with pytest.raises(FailedPrecondition, match="--force"):
+        await harness.control.ResumeBackups(ResumeBackupsRequest(), None)
+    await asyncio.sleep(120)
+    assert {call.step for _, call in harness.calls} == {BackupCall.STEP_LIST}
+    assert harness.record().failure.code == harness.record("state").failure.code == "TAKEN_OVER"
+    await harness.control.ResumeBackups(ResumeBackupsRequest(force=True), None)
+    await asyncio.sleep(10)
+    assert states[-1].generation == harness.repositories[DATA][-1].generation > theirs
+    assert not await harness.troubled()
+
+
+@with_target
+async def test_slow_backups_delay_the_others_on_their_node_only_for_a_while(harness: Harness) -> None:
+    """Two of them take all the permits of the node."""
+    await harness.protect(*(database(name, volume=f"shop_{name}", on="node2") for name in ("data", "logs", "mail")))
+    harness.endless = {DATA: 1, "volumes/shop_logs": 1}
+    with patch.object(defaults, "BACKUP_PERMIT_MS", 10_000):
+        slow = asyncio.create_task(harness.run("shop_data", "shop_logs"))
+        await asyncio.sleep(1)
+        assert "volumes/shop_mail" in await asyncio.wait_for(harness.run("shop_mail"), 30)
+    harness.endless = {}
+    await slow
+
+
+@with_target
+async def test_a_failed_retention_is_not_a_failed_backup(harness: Harness) -> None:
+    """The status tells them apart by the code."""
+    await harness.protect()
+    harness.faults = {FORGET: "FAILED_PRECONDITION"}
+    assert DATA in await harness.run()
+    assert harness.record().failure.code == "RETENTION"

@@ -62,8 +62,7 @@ async def remaining_steps(
     if is_in_recovery_mode(cluster):
         steps.append(
             "Unless this is a rehearsal, keep the old managers switched off. They would run your services a second "
-            "time, and write to the same backup target. If one has started, run this on it, which keeps its volumes: "
-            "orch cluster leave --force"
+            "time. If one has started, run this on it, which keeps its volumes: orch cluster leave --force"
         )
         paused = "Backups and scheduled jobs are paused."
         steps.append(f"{paused} If the old cluster is gone for good (not in a rehearsal): orch backup resume --force")

@@ -25,11 +25,12 @@ from orch_manager.store.tables import cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records, schedule
 from orch_manager.volumes.backups.base_images import base_images
+from orch_manager.volumes.backups.generations import GenerationCheck
 from orch_manager.volumes.backups.groups import backup_group
 from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.backups.steps import BackupSteps, StepFailed, backup_call
 from orch_manager.volumes.groups import VolumeGroup
-from orch_model.backups.causes import Cause
+from orch_model.backups.causes import TARGET_CAUSES, Cause
 from orch_model.backups.repositories import IMAGES, STATE, repository_of, subject_of, volume_of
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupRecord, BackupSettings, Retention, SavedBackup
@@ -76,6 +77,7 @@ class BackupSaver:
         self._node_permits: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._permits = asyncio.Semaphore(defaults.BACKUPS_AT_ONCE)
         self._checking = asyncio.Lock()
+        self._generation = GenerationCheck(steps, clock)
         #: When the state first changed after its last backup began, or 0.
         self.state_changed_at_ms = 0
         #: The backups of the state that the target had after this leader's last one. Empty if that backup failed.
@@ -97,10 +99,11 @@ class BackupSaver:
         names = [repository_of(volume) for volume in group.volumes]
         policies = [each.backup for each in group.policies]
         replaced = FailedPrecondition(what, "a move or a restore is replacing its copy", "try again after that")
+        node_permits = self._node_permits.setdefault(group.node_id, asyncio.Semaphore(defaults.BACKUPS_PER_NODE))
         async with (
             self._lock_repositories(report, *names),
-            self._node_permits.setdefault(group.node_id, asyncio.Semaphore(defaults.BACKUPS_PER_NODE)),
-            self._concurrency_limit(),
+            _expiring_permit(node_permits),
+            _expiring_permit(self._permits),
             self._recording_failures(what, names) as settings,
         ):
             now_ms = self._clock.unix_ms()
@@ -111,24 +114,13 @@ class BackupSaver:
             call = backup_call(settings, BackupCall.STEP_SAVE_VOLUMES, *names)
             call.description.CopyFrom(SavedBackup(team=group.team, group=group.volumes))
             call.max_pause_ms = min(each.max_pause_ms or defaults.BACKUP_MAX_PAUSE_MS for each in policies)
-            saved = await self._save(what, group.node_id, call, report)
+            saved = await self._save(what, settings, group.node_id, call, report)
             if not group.is_current(self._store):
                 await self._discard(what, settings, saved)
                 raise replaced
             await self._record(what, settings, saved, report)
             for name in names:
                 await self._forget(settings, name, group.node_id, report, keep=schedule.retention(policies))
-
-    @asynccontextmanager
-    async def _concurrency_limit(self) -> AsyncIterator[None]:
-        """Waits until few enough backups are running. A long backup stops counting, so that it starves no other."""
-        await self._permits.acquire()
-        expiry = asyncio.create_task(asyncio.sleep(defaults.BACKUP_PERMIT_MS / 1000), name="backup-permit")
-        expiry.add_done_callback(lambda _: self._permits.release())
-        try:
-            yield
-        finally:
-            expiry.cancel()
 
     async def _discard(self, what: str, settings: BackupSettings, saved: Sequence[SavedBackup]) -> None:
         """Forgets backups whose directories may have been replaced while they were read."""
@@ -183,7 +175,7 @@ class BackupSaver:
             call.description.image_ids.extend(sorted(image_ids))
             call.description.base_images.extend(f"{name}@{image_id}" for name, image_id in bases.items())
             try:
-                saved = await self._save(what, node_id, call, report, state)
+                saved = await self._save(what, settings, node_id, call, report, data=state)
             except StepFailed as error:
                 if error.cause in (Cause.MISSING, Cause.DAMAGED):  # only that command creates this repository
                     advice = f"{error.advice}; if `state` is gone from the target, repeat orch backup target set URL"
@@ -241,7 +233,7 @@ class BackupSaver:
         await self._images.bring(node_id, image_id, name)
         call = backup_call(settings, BackupCall.STEP_SAVE_IMAGE, IMAGES)
         call.description.image_ids.append(image_id)
-        return await self._save(what, node_id, call, report)
+        return await self._save(what, settings, node_id, call, report)
 
     # ---- checks --------------------------------------------------------------------------------------
 
@@ -320,13 +312,22 @@ class BackupSaver:
             raise
 
     async def _save(
-        self, what: str, node_id: str, call: BackupCall, report: Reporter, data: bytes = b""
+        self,
+        what: str,
+        settings: BackupSettings,
+        node_id: str,
+        call: BackupCall,
+        report: Reporter,
+        *,
+        data: bytes = b"",
     ) -> list[SavedBackup]:
         """Has a node save a backup in each repository of a call, and returns those backups.
 
         The node's answer is not trusted: it must name exactly those repositories, and the leader corrects its team and
         time. A backup that was dated in the future would postpone the next one.
         """
+        await self._generation.require_newest(what, settings)
+        call.description.generation = settings.generation
         call.description.time_unix_ms = self._clock.unix_ms()
         saved = await self._steps.run(what, node_id, call, report, data)
         if sorted(each.repository for each in saved) != sorted(each.name for each in call.repositories):
@@ -385,6 +386,18 @@ class BackupSaver:
         return left
 
 
+@asynccontextmanager
+async def _expiring_permit(permits: asyncio.Semaphore) -> AsyncIterator[None]:
+    """Waits until few enough backups are running. A long backup stops counting, so that it starves no other."""
+    await permits.acquire()
+    expiry = asyncio.create_task(asyncio.sleep(defaults.BACKUP_PERMIT_MS / 1000), name="backup-permit")
+    expiry.add_done_callback(lambda _: permits.release())
+    try:
+        yield
+    finally:
+        expiry.cancel()
+
+
 def warning_of(error: OrchError) -> str:
     """Formats an error as a one-line warning."""
     return f"{error.what}: {error.why}; {error.advice}".rstrip(":; ")
@@ -411,7 +424,7 @@ def _set_retention_failure(repository: str, error: StepFailed, transaction: Tran
     record = record_of(transaction, repository)
     why = f"it was saved, but old backups cannot be removed: {error.why}"
     record.failure.CopyFrom(schedule.continued(record.failure, why, error.advice, transaction.now_unix_ms))
-    record.failure.code = error.cause
+    record.failure.code = error.cause if error.cause in TARGET_CAUSES else Cause.RETENTION
     record.due_at_unix_ms = record.due_at_unix_ms or record_of(transaction, STATE).due_at_unix_ms
     records.put(transaction, record)
 

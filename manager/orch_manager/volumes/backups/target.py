@@ -24,10 +24,11 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records
+from orch_manager.volumes.backups.generations import newest_generation
 from orch_manager.volumes.backups.steps import BackupSteps, StepFailed, backup_call, require_node_up
 from orch_model.backups.causes import Cause
 from orch_model.backups.recovery_mode import is_in_recovery_mode
-from orch_model.backups.repositories import STATE, volume_of
+from orch_model.backups.repositories import STATE
 from orch_model.backups.targets import is_directory, target_problem
 from orch_model.status.problem import duration
 from orch_model.volumes.policies import record_name
@@ -71,26 +72,27 @@ class TargetChanges:
             return BackupTargetResponse()
 
     async def resume(self, *, force: bool) -> bool:
-        """Ends recovery mode, and returns whether the cluster was in it.
+        """Takes over the target and ends recovery mode. Returns whether backups were paused or had been taken over.
 
         Unless `force` is set, this is refused while another cluster may still be using the target.
         """
         async with self._lock:
             since_ms = cluster_of(self._store).recovery_mode_since_unix_ms
             settings = settings_of(self._store)
-            if not since_ms:
+            if not since_ms and all(each.failure.code != Cause.TAKEN_OVER for each in self._store.all(BackupRecord)):
                 return False
+            states = []
             if settings is not None:
                 try:
+                    states = await self._steps.list_backups(_RESUME, settings, STATE)
                     if not force:
-                        states = await self._steps.list_backups(_RESUME, settings, STATE)
                         _require_unused(states, since_ms, self._clock.unix_ms())
                     await self._test_writing(_RESUME, settings)
                 except StepFailed as error:
                     advice = f"{error.advice}; orch backup target set URL changes the target or its credentials"
                     raise FailedPrecondition(_RESUME, error.why, advice) from error
             with translate_errors(_RESUME):
-                await self._store.update(_resume, reason="resume backups", in_thread=True)
+                await self._store.update(partial(_resume, states), reason="resume backups", in_thread=True)
             return True
 
     async def _set(self, request: SetBackupTargetRequest) -> BackupTargetResponse:
@@ -237,6 +239,7 @@ def _store_target(settings: BackupSettings, states: Sequence[SavedBackup], trans
     old = settings_of(transaction)
     has_own_backups = _has_own_backups(transaction, settings, states)
     if old is None:
+        settings.generation = transaction.now_unix_ms  # The target may still have volumes of an earlier cluster.
         transaction.create(settings)
     elif (old.target, old.recovery_key) != (settings.target, settings.recovery_key):
         edited = transaction.edit(BackupSettings, old.id)
@@ -274,10 +277,17 @@ def _remove(transaction: Transaction) -> None:
         _set_pause(transaction, 0)
 
 
-def _resume(transaction: Transaction) -> None:
-    """Ends recovery mode, and makes a backup of every volume due, because any of them may have been restored."""
+def _resume(states: Sequence[SavedBackup], transaction: Transaction) -> None:
+    """Ends recovery mode, and starts a newer generation than that of the target's `states`.
+
+    Every backup becomes due: the state's tells the old cluster to stop, and any volume may have been restored.
+    """
     _set_pause(transaction, 0)
-    records.make_due(transaction, [each.id for each in transaction.all(BackupRecord) if volume_of(each.id)])
+    if settings := settings_of(transaction):
+        edited = transaction.edit(BackupSettings, settings.id)
+        edited.generation = max(transaction.now_unix_ms, settings.generation + 1, newest_generation(states) + 1)
+        transaction.update(edited)
+    records.make_due(transaction, sorted(each.id for each in transaction.all(BackupRecord)))
 
 
 def _set_pause(transaction: Transaction, since_ms: int) -> None:

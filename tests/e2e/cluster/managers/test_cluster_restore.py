@@ -119,7 +119,8 @@ volumes:
 def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox: str) -> None:
     """It keeps its task and its newer data. An application waits for its restored database, and so never fails.
 
-    The first restore is killed, and the command that it has printed finishes the job.
+    The first restore is killed, and the command that it has printed finishes the job. When the old manager is
+    switched on again, it saves no backups.
     """
     playground = Playground(f"survive-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
     target, key = str(tmp_path / "target"), tmp_path / "key"
@@ -150,6 +151,11 @@ def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox:
         playground.orch("exec", "shop_blog", "ls", "/data/newer", "/same-container", node=2)
         playground.orch("backup", "resume", "--force", node=2)
         wait_for(lambda: "All is well" in playground.orch("status", node=2, ok=False).stdout, "a sound cluster", 60)
+
+        playground.orch("backup", "run", node=2, limit_s=120)
+        playground.power_on(1)
+        wait_for(lambda: "taken over" in playground.orch("status", ok=False).stdout, "the old manager to notice", 120)
+        assert "taken over" in playground.orch("backup", "run", "shop_data", ok=False).stderr
 
 
 def test_a_restored_cluster_can_build_again(tmp_path: Path, busybox: str) -> None:

@@ -11,16 +11,18 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from orch_agent.backups import failures, restic
+from orch_agent.backups import failures, restic, tags
 from orch_agent.backups.locks import ResticLock, stale_after_s
 from orch_agent.backups.repository import ResticRepository
 from orch_agent.backups.service import BackupCalls
 from orch_agent.backups.snapshots.rsync import SpaceReservations
-from orch_agent.backups.state import read_newest_state
+from orch_agent.backups.state import read_newest_state, short_listing
 from orch_agent.errors import RelayFailed
 from orch_model.backups.targets import target_problem
+from orch_model.backups.times import at_option, backups_until
+from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupCall, BackupTarget, Repository, Retention, SavedBackup
-from orch_proto.node_pb2 import RelayInput
+from orch_proto.node_pb2 import RelayInput, RelayResult
 
 SSH: dict[str, Any] = {"ssh_key": b"PRIVATE KEY", "known_hosts": "host key"}
 DIRECTORY = BackupTarget(url="/mnt/backups")
@@ -171,3 +173,28 @@ def test_a_later_restic_takes_the_place_of_one_that_is_too_old(tmp_path: Path, m
 def test_ssh_gets_the_server_of_the_url(url: str, host: str, port: int) -> None:
     """A colon starts the path in one form, and the port in the other."""
     assert restic._ssh_server(url) == f"HostName {host}\nUser Ann\nPort {port}\n"
+
+
+def test_a_backup_of_a_replaced_cluster_is_restored_only_by_its_exact_time() -> None:
+    """What that cluster saved before it was replaced still counts."""
+    snapshots = []
+    for minute, generation in enumerate((0, 1, 0), start=1):
+        options = tags.to_options(SavedBackup(generation=generation))
+        values = [option.removeprefix("--tag=") for option in options[1:]]
+        snapshots.append(tags.ResticSnapshot(str(minute), datetime.fromtimestamp(minute * 60, UTC), values))
+    before, restored, stale = backups = tags.to_backups("state", snapshots)
+    for at_ms in (0, 200_000):
+        chosen, (warning,) = backups_until(backups, at_ms, 300_000)
+        assert chosen == [before, restored]
+        assert at_option(stale) in warning
+    assert backups_until(backups, stale.time_unix_ms, 300_000) == (backups, [])
+
+
+def test_the_states_of_a_busy_cluster_fit_into_one_message() -> None:
+    """The listing still names every image that any state needs, because the others are forgotten."""
+    images = [f"sha256:{number:064}" for number in range(11)]
+    state = SavedBackup(id="12345678", repository="state", image_ids=images[1:], base_images=images[1:])
+    listed = short_listing([SavedBackup(image_ids=images[:1]), *[state] * 200_000, SavedBackup(id="newest")])
+    assert RelayResult(backups=listed).ByteSize() < defaults.MESSAGE_BYTES / 2
+    assert listed[-1].id == "newest"
+    assert {image for each in listed for image in each.image_ids} == set(images)

@@ -52,3 +52,18 @@ def test_denied_access_names_the_command_for_credentials() -> None:
     snapshot = healthy()
     snapshot.info.troubled_backups.add(id="state", failure={"advice": "give --ssh-key", "code": "PERMISSION_DENIED"})
     assert "orch backup target set URL" in only(snapshot).advice
+
+
+def test_a_target_that_was_taken_over_is_one_critical_problem() -> None:
+    """Running the backups again would not help."""
+    snapshot = healthy()
+    for repository in ("state", "volumes/data"):
+        snapshot.info.troubled_backups.add(id=repository, failure={"why": "taken over", "code": "TAKEN_OVER"})
+    problem = only(snapshot)
+    assert (problem.severity, problem.cause, problem.command) == (Severity.CRITICAL, "taken over", "")
+
+
+def test_a_failed_retention_does_not_call_the_backup_failed() -> None:
+    snapshot = healthy()
+    snapshot.info.troubled_backups.add(id="volumes/data", failure={"why": "it is locked", "code": "RETENTION"})
+    assert only(snapshot).summary == "has old backups that cannot be removed"
