@@ -116,5 +116,9 @@ def missing_manager_reason(info: daemon_pb2.NodeInfoResponse) -> tuple[str, str]
     if info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
         return "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
     if info.role == NODE_ROLE_WORKER:
-        return "this node is a worker", "run the command on a manager, or select one with --host or a context"
+        advice = "run the command on a manager, or select one with --host or a context"
+        if info.session_connected:
+            return "this node is a worker", advice
+        recovery = "if all managers are lost for good, `orch cluster restore` brings the cluster back from a backup"
+        return "this node is a worker, and is not connected to a manager", f"{advice}; {recovery}"
     return "it is starting", "try again shortly; `orch node info` shows its state"

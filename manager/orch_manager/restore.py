@@ -30,12 +30,14 @@ from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import snapshot_writer
 from orch_manager.store.tables import State
 from orch_manager.upgrade.schema_migration import read_migrated
+from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.backups.restored_state import keep_surviving_volumes, pause_backups, remove_nodes
+from orch_model.backups.repositories import repository_of
 from orch_model.services.modes import is_job, is_standalone, is_stopped, slot_of
 from orch_model.services.revisions import is_stable
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
+from orch_proto.objects_pb2 import NODE_STATE_READY, NODE_STATE_UNKNOWN, Cluster, Node, Service, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_proto.types_pb2 import Meta
 from orch_rpc.backups import Backup
@@ -116,6 +118,10 @@ def restore(
         managers = [each for each in state.all(Node) if each.role == NodeRole.NODE_ROLE_MANAGER and each is not node]
         remove_nodes(state, cluster, managers, backup.header.node_id)
         keep_surviving_volumes(state, node.id, survivor.volumes)
+        for other in state.all(Node):
+            # The other workers know only the old managers' addresses, so the new leader must not wait for them.
+            if other is not node and other.status.state == NODE_STATE_READY:
+                other.status.state = NODE_STATE_UNKNOWN
     elif only_node:
         node = _new_node(IdSource().new(), only_node, backup, now_unix_ms)
         remove_nodes(state, cluster, state.all(Node), backup.header.node_id)
@@ -123,7 +129,7 @@ def restore(
         node = state.get(Node, backup.header.node_id) or Node(id=backup.header.node_id)
     for copy in state.all(VolumeCopy):
         copy.is_leased = False  # The original cluster may still renew the lease, or have lifted the fence.
-        if copy.state == STALE:
+        if copy.state == STALE and not (survivor and _may_stay_stale(state, copy, survivor)):
             copy.state = DIVERGED  # The volume may have moved back to this node since the backup.
     surviving_ids = {each.id for each in state.all(Node) if survivor is not None or each is not node}
     _start_in_dependency_order(state, surviving_ids, now_unix_ms)
@@ -147,6 +153,15 @@ def _require_member(cluster: Cluster, survivor: Survivor) -> None:
         raise FailedPrecondition(what, "this node is in another cluster", advice)
     if any(each.node_id == survivor.node_id for each in cluster.removed_nodes):
         raise FailedPrecondition(what, "this node was removed from the cluster before the backup", advice)
+
+
+def _may_stay_stale(state: State, copy: VolumeCopy, survivor: Survivor) -> bool:
+    """Returns whether the survivor confirms that its copy is out of use, and the volume has a backup to replace it.
+
+    As a diverged copy, it would block the restore of that backup. The restore keeps its data under another name.
+    """
+    is_out_of_use = copy.node_id == survivor.node_id and copy.volume not in survivor.volumes
+    return is_out_of_use and record_of(state, repository_of(copy.volume)).HasField("last")
 
 
 def _start_in_dependency_order(state: State, surviving_ids: Collection[str], now_unix_ms: int) -> None:

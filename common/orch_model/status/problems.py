@@ -158,6 +158,14 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         cause = "`orch cluster leave` was run on it"
         advice = "Remove it from the list of nodes."
         command = f"orch node rm {quote(name)}"
+    elif node.status.restored:  # It soon counts as down, but may be running and looking for the old managers.
+        summary = "has not connected since the restore"
+        cause = "its state and that of its tasks come from the backup"
+        advice = (
+            "If it is running, run `orch cluster join` on it with a new token, without leaving first. "
+            f"If it is gone for good, run `orch node rm --force {name}`."
+        )
+        command = "orch cluster token worker"
     elif is_down:
         summary = f"has been down for {duration(snapshot.now_unix_ms - since_ms)}"
         if node.description.stop_reason:
@@ -178,11 +186,6 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
         command = "orch volume ls"
     elif is_lost_manager:
         summary, cause, advice, command = _lost_manager(snapshot, node)
-    elif node.status.restored:
-        summary = "has not connected since the restore"
-        cause = "its state and that of its tasks come from the backup"
-        advice = f"If it does not reconnect, join it again. If it is gone for good, run `orch node rm --force {name}`."
-        command = "orch cluster token worker"
     else:
         severity = _WARNING
         summary = "cannot start tasks"

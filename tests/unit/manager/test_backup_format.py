@@ -18,9 +18,20 @@ from orch_manager.state.volumes.copies import CURRENT, DIVERGED, LOST, ORPHANED,
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State
 from orch_proto import control_pb2 as control
-from orch_proto.backups_pb2 import BackupSettings, BackupTarget
+from orch_proto.backups_pb2 import BackupRecord, BackupSettings, BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, JoinTokens, Node, RootCa, Service, Volume, VolumeCopy
+from orch_proto.objects_pb2 import (
+    NODE_STATE_DOWN,
+    NODE_STATE_READY,
+    NODE_STATE_UNKNOWN,
+    Cluster,
+    JoinTokens,
+    Node,
+    RootCa,
+    Service,
+    Volume,
+    VolumeCopy,
+)
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.limits import RaftOptions
 from orch_raft.storage import bootstrap_cluster, open_storage
@@ -191,6 +202,29 @@ def test_a_surviving_workers_orphaned_copy_does_not_replace_the_lost_data() -> N
     restored = restore(sample_backup(state), NOW_MS, survivor=Survivor("cluster1", "survivor", "name", ["data"]))
     states = {item.id: item.state for item in restored.objects if isinstance(item, VolumeCopy)}
     assert states == {"two/data": LOST, "survivor/data": ORPHANED}
+
+
+def test_a_surviving_workers_stale_copy_does_not_block_the_restore_of_a_backup() -> None:
+    """A restore refuses to replace a diverged copy. Without a backup, the copy is all that is left."""
+    state = sample_state()
+    state.put(Node(id="survivor", role=NodeRole.NODE_ROLE_WORKER))
+    for volume in ("saved", "unsaved"):
+        state.put(VolumeCopy(id=f"two/{volume}", volume=volume, node_id="two", state=CURRENT))
+        state.put(VolumeCopy(id=f"survivor/{volume}", volume=volume, node_id="survivor", state=STALE))
+    state.put(BackupRecord(id="volumes/saved", last={"id": "backup"}))
+    restored = restore(sample_backup(state), NOW_MS, survivor=Survivor("cluster1", "survivor", "name"))
+    states = {item.id: item.state for item in restored.objects if isinstance(item, VolumeCopy)}
+    assert (states["survivor/saved"], states["survivor/unsaved"]) == (STALE, DIVERGED)
+
+
+def test_a_surviving_worker_does_not_wait_for_the_other_workers() -> None:
+    """A new leader waits for the nodes that are ready, but these know only the old managers' addresses."""
+    state = sample_state()
+    for name, node_state in (("survivor", NODE_STATE_READY), ("other", NODE_STATE_READY), ("off", NODE_STATE_DOWN)):
+        state.put(Node(id=name, role=NodeRole.NODE_ROLE_WORKER, status={"state": node_state}))
+    restored = restore(sample_backup(state), NOW_MS, survivor=Survivor("cluster1", "survivor", "name"))
+    states = {item.id: item.status.state for item in restored.objects if isinstance(item, Node)}
+    assert states == {"survivor": NODE_STATE_READY, "other": NODE_STATE_UNKNOWN, "off": NODE_STATE_DOWN}
 
 
 def test_a_worker_restores_only_a_cluster_that_has_not_removed_it() -> None:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import orch
-from orch_cli.errors import note
+from orch_cli.errors import note, warn
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size, format_time
 from orch_model.access.image_scope import ImageScope
@@ -79,6 +79,7 @@ class VolumeRestores:
     def __init__(self, cluster: orch.Client, node_id: str) -> None:
         self._cluster = cluster
         self._node_id = node_id
+        self._wanted: set[str] = set()
         self._restored: dict[str, TransferredVolume] = {}
         self._failures: dict[str, str] = {}
 
@@ -98,6 +99,7 @@ class VolumeRestores:
                 self._failures[name] = f"{why}; to restore it anyway: orch volume restore {name}"
             else:
                 wanted.append(volume)
+        self._wanted = {volume.name for volume in wanted}
         permits = asyncio.Semaphore(defaults.PARALLEL_RESTORES)
         with transfer_display() as show:
             async with first_error_group() as tasks:
@@ -135,13 +137,27 @@ class VolumeRestores:
 
         show(orch.TransferProgress(f"Restoring {volume.name}"))
         try:
-            restored = await self._cluster.volumes.restore(volume.name, on_progress=show_progress)
+            planned = await self._plan(volume.name)
+            restored = await self._cluster.volumes.restore(volume.name, confirmed=planned, on_progress=show_progress)
             self._restored.update((each.name, each) for each in restored)
         except orch.OrchError as error:
             never_had_backup = isinstance(error, orch.NotFound) and not volume.last_backup_unix_ms
             if not never_had_backup:
                 self._failures[volume.name] = "; ".join(filter(None, (error.why, error.advice))) or str(error)
         show(orch.TransferProgress(node=volume.name, is_last=True))
+
+    async def _plan(self, name: str) -> list[str]:
+        """Returns the volumes that the restore of one volume changes, and refuses if any of them should stay as it is.
+
+        The newest backup can have another group than the restored state knows of.
+        """
+        plan = await self._cluster.volumes.plan_restore(name)
+        planned = [volume.name for volume in plan.volumes]
+        if others := ", ".join(each for each in planned if each not in self._wanted):
+            advice = f"to restore it anyway: orch volume restore {name}"
+            raise orch.FailedPrecondition(f"cannot restore volume {name}", f"that would also replace {others}", advice)
+        warn(*plan.warnings)
+        return planned
 
 
 def related_volumes(volumes: Iterable[LocalVolume], groups: Mapping[str, Sequence[str]]) -> list[list[LocalVolume]]:

@@ -153,7 +153,7 @@ def test_the_worker_of_two_servers_replaces_its_manager(tmp_path: Path, busybox:
         wait_for(lambda: "All is well" in playground.orch("status", node=2, ok=False).stdout, "a sound cluster", 60)
 
         playground.orch("backup", "run", node=2, limit_s=120)
-        playground.power_on(1)
+        playground.start(1)
         wait_for(lambda: "taken over" in playground.orch("status", ok=False).stdout, "the old manager to notice", 120)
         assert "taken over" in playground.orch("backup", "run", "shop_data", ok=False).stderr
 

@@ -360,6 +360,11 @@ def test_a_node_from_a_backup_is_a_problem_until_it_connects() -> None:
     snapshot = healthy()
     snapshot.nodes["n1"].status.restored = True
     assert [each.summary for each in find_problems(snapshot)] == ["has not connected since the restore"]
+    snapshot = healthy()
+    snapshot.nodes["n1"].status.restored = True
+    snapshot.nodes["n1"].status.state = objects.NODE_STATE_DOWN
+    (problem,) = (each for each in find_problems(snapshot) if each.key == "node/n1")
+    assert (problem.summary, problem.command) == ("has not connected since the restore", "orch cluster token worker")
 
 
 def test_new_limits_end_the_wait_for_the_next_crash() -> None:
