@@ -21,6 +21,7 @@ from orch_consensus.errors import StateUnsupported
 from orch_manager import datastores
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
+from orch_manager.releases.revision_choice import is_paused_or_at_canaries
 from orch_manager.releases.stops import as_started
 from orch_manager.state.autolock import current_key
 from orch_manager.state.task_states import COMPLETE, should_run
@@ -35,6 +36,7 @@ from orch_manager.volumes.backups.restored_state import keep_surviving_volumes, 
 from orch_model.backups.repositories import repository_of
 from orch_model.services.modes import is_job, is_standalone, is_stopped, slot_of
 from orch_model.services.revisions import is_stable
+from orch_model.services.rollouts import IN_PROGRESS, MONITORING, WAITING, was_rolled_back
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import NODE_STATE_READY, NODE_STATE_UNKNOWN, Cluster, Node, Service, Task, VolumeCopy
@@ -168,23 +170,31 @@ def _start_in_dependency_order(state: State, surviving_ids: Collection[str], now
     """Makes the services that have lost tasks start as after `orch stack start`, which follows `depends_on`.
 
     Their lost tasks are deleted. Otherwise, those would be replaced at once, and would count as dependencies that are
-    up. A service in the middle of a rollout is left to that rollout.
+    up. A rollout that has lost all its tasks waits for its dependencies again. Any other unfinished rollout, such as a
+    paused one or a rollback, is left as it is.
     """
     services = state.all(Service)
     ordered_stacks = {service.stack_id for service in services if service.spec.depends_on}
     for service in services:
-        keeps_running = is_stable(service) and not (is_job(service) or is_standalone(service) or is_stopped(service))
-        if service.stack_id not in ordered_stacks or not keeps_running:
+        if service.stack_id not in ordered_stacks or is_job(service) or is_standalone(service) or is_stopped(service):
             continue
         tasks = state.find(Task, service_id=service.id)
         # A one-shot task that has just completed must not run again.
         live = [task for task in tasks if should_run(task) and task.status.state != COMPLETE]
-        lost_slots = set(map(slot_of, live)) - {slot_of(task) for task in live if task.node_id in surviving_ids}
+        surviving_slots = {slot_of(task) for task in live if task.node_id in surviving_ids}
+        lost_slots = set(map(slot_of, live)) - surviving_slots
+        if not is_stable(service) and (surviving_slots or not _is_rolling_out(service)):
+            continue
         for task in tasks:
             if slot_of(task) in lost_slots:
                 state.remove(Task, task.id)
         if lost_slots:
-            state.put(as_started(state, service, now_unix_ms))
+            state.put(as_started(state, service, now_unix_ms, has_lost_tasks=True))
+
+
+def _is_rolling_out(service: Service) -> bool:
+    is_active = service.rollout.phase in (WAITING, IN_PROGRESS, MONITORING)
+    return is_active and not was_rolled_back(service) and not is_paused_or_at_canaries(service)
 
 
 def _new_node(node_id: str, name: str, backup: Backup, now_unix_ms: int) -> Node:

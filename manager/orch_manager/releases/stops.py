@@ -70,7 +70,7 @@ def _is_spreading(service: Service) -> bool:
     return len(service.previous.lost_slots) < (desired_tasks(service) or 1)
 
 
-def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
+def as_started(reader: StoreReader, service: Service, now_ms: int, *, has_lost_tasks: bool = False) -> Service:
     """Returns a copy of a stopped service that runs again. The time that it was stopped counts towards no deadline."""
     edited = copy_of(service)
     edited.stopped_since_unix_ms = 0
@@ -89,8 +89,8 @@ def as_started(reader: StoreReader, service: Service, now_ms: int) -> Service:
             edited.rollout.update.canary = CANARY_STAGE_STARTING
         elif unmet := _unmet_new_constraints(reader, service):
             pause_update(edited, f"update paused: {unmet}")
-    # A sidecar follows its main service, and a rollout that has begun does not wait again.
-    may_wait = not sidecar_target(service.spec.task) and (is_stable(service) or is_waiting(service))
+    # A sidecar follows its main service, and a rollout that has begun waits again only after a cluster restore.
+    may_wait = not sidecar_target(service.spec.task) and (is_stable(service) or is_waiting(service) or has_lost_tasks)
     if may_wait and any(member.spec.depends_on for member in pod_services(reader, service)):
         wait = Wait(
             reason=WAIT_REASON_START, message=UNCHECKED, since_unix_ms=service.rollout.wait.since_unix_ms or now_ms
