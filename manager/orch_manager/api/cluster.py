@@ -15,7 +15,6 @@ from typing import Final
 from orch_consensus.datastore import Suffrage
 from orch_consensus.errors import DatastoreFull
 from orch_manager.api import datastore_health
-from orch_manager.api.backups import troubled_records
 from orch_manager.authorization.ownership import is_name_visible, is_visible
 from orch_manager.ca.users import expiring_users
 from orch_manager.clock import Clock
@@ -35,6 +34,7 @@ from orch_manager.store.access_rules import forward_auth_targets
 from orch_manager.store.request_threads import in_thread
 from orch_manager.store.store import Store
 from orch_manager.store.tables import cluster_of
+from orch_manager.volumes.backups.visibility import troubled_records
 from orch_model.nodes import node_problems, node_status
 from orch_model.status.access_rule_problems import forward_auth_problem, has_foreign_forward_auth
 from orch_model.status.snapshot import Snapshot
