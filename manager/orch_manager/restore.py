@@ -36,10 +36,19 @@ from orch_manager.volumes.backups.restored_state import keep_surviving_volumes, 
 from orch_model.backups.repositories import repository_of
 from orch_model.services.modes import is_job, is_standalone, is_stopped, slot_of
 from orch_model.services.revisions import is_stable
-from orch_model.services.rollouts import IN_PROGRESS, MONITORING, WAITING, was_rolled_back
+from orch_model.services.rollouts import is_undecided, was_rolled_back
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import NODE_STATE_READY, NODE_STATE_UNKNOWN, Cluster, Node, Service, Task, VolumeCopy
+from orch_proto.objects_pb2 import (
+    NODE_STATE_READY,
+    NODE_STATE_UNKNOWN,
+    ROLLOUT_PHASE_MONITORING,
+    Cluster,
+    Node,
+    Service,
+    Task,
+    VolumeCopy,
+)
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_proto.types_pb2 import Meta
 from orch_rpc.backups import Backup
@@ -193,7 +202,7 @@ def _start_in_dependency_order(state: State, surviving_ids: Collection[str], now
 
 
 def _is_rolling_out(service: Service) -> bool:
-    is_active = service.rollout.phase in (WAITING, IN_PROGRESS, MONITORING)
+    is_active = is_undecided(service) or service.rollout.phase == ROLLOUT_PHASE_MONITORING
     return is_active and not was_rolled_back(service) and not is_paused_or_at_canaries(service)
 
 

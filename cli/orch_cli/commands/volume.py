@@ -17,6 +17,7 @@ from orch_cli.questions import add_yes_option, ask
 from orch_docker.list_filters import VOLUME_FILTERS, VOLUME_PRUNE_FILTERS, select_volumes
 from orch_model.volumes.copies import copy_state
 from orch_proto.node_pb2 import LocalVolume
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 from orch_support.text import first_few, natural_key
 
 _TASKS_SHOWN: Final = 4
@@ -51,6 +52,8 @@ def _state(volume: LocalVolume) -> str:
 def _standby(volume: LocalVolume) -> str:
     if volume.standby_node:
         standby = f"{volume.standby_node}, {format_ago(volume.standby_unix_ms)}"
+        if volume.state == VOLUME_COPY_STATE_LOST:  # After a cluster restore, the time is that of the state's backup.
+            standby += " or later"
         if volume.failover_obstacle:
             return f"{standby}, manual (see orch status)"
         return f"{standby}, automatic" if volume.is_leased else standby

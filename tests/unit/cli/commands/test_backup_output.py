@@ -11,9 +11,12 @@ import pytest
 
 from orch_agent.backups.service import _Step
 from orch_cli.commands import backup
+from orch_cli.commands.volume import _standby
 from orch_cli.handler import CommandHandler
 from orch_cli.output.transfers import describe_transfer
 from orch_proto.backups_pb2 import BackupCall
+from orch_proto.node_pb2 import LocalVolume
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 
 
 @pytest.mark.parametrize(("name", "volume", "subject"), [("state", "", "the state"), ("volumes/db", "db", "db")])
@@ -45,3 +48,9 @@ def test_the_next_step_is_named(
     handler.configure(parser)
     asyncio.run(handler.run(parser.parse_args(words.split())))
     assert hint in capsys.readouterr().err
+
+
+def test_the_standby_of_a_lost_volume_may_be_newer_than_its_record() -> None:
+    """After a cluster restore, the record is as old as the backup of the state."""
+    assert _standby(LocalVolume(standby_node="node", state=VOLUME_COPY_STATE_LOST)).endswith(" or later")
+    assert "later" not in _standby(LocalVolume(standby_node="node"))
