@@ -17,6 +17,12 @@ from orch_proto.objects_pb2 import (
     StackRelease,
 )
 
+_REVISION_HEADINGS: Final = {
+    orch.ServiceRevision.NEW: "Services at the new version",
+    orch.ServiceRevision.MIXED: "Services with both old and new tasks",
+    orch.ServiceRevision.OLD: "Services still at the old version",
+}
+
 
 class _Entry(NamedTuple):
     release: StackRelease
@@ -68,7 +74,7 @@ def mixed_stack_lines(deployment: orch.Deployment, revisions: Mapping[str, orch.
     for revision in orch.ServiceRevision:
         names = [name.removeprefix(f"{deployment.name}_") for name in sorted(revisions) if revisions[name] is revision]
         if names:
-            lines.append(f"{revision.value.capitalize()}: {', '.join(names)}")
+            lines.append(f"{_REVISION_HEADINGS[revision]}: {', '.join(names)}")
     return lines
 
 
