@@ -9,6 +9,7 @@ from orch_model.status.problem import ClusterProblem, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import outage_advice
 from orch_proto import defaults
+from orch_proto.control_pb2 import ClusterEvent
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED
 
 
@@ -69,18 +70,21 @@ def recent_failovers(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             event.object_name,
             f"failed over {event.reason}",
             "whatever was written after that time is not in the volume",
-            _advice_after_failover(snapshot, event.object_name),
+            _advice_after_failover(snapshot, event),
             "orch volume ls",
             since_unix_ms=event.timestamp_unix_ms,
             stack=snapshot.stack_of_volume(event.object_name),
         )
 
 
-def _advice_after_failover(snapshot: Snapshot, volume: str) -> str:
+def _advice_after_failover(snapshot: Snapshot, event: ClusterEvent) -> str:
+    """Names the diverged copy on the node that this failover has left, if that copy still exists."""
     ending = "This notice ends on its own."
-    copies = (copy for copy in snapshot.info.unusable_copies if copy.volume == volume)
-    nodes = sorted(snapshot.node_name(copy.node_id) for copy in copies if copy.state == VOLUME_COPY_STATE_DIVERGED)
-    return f"Those writes may be in the diverged copy on {' or '.join(nodes)}. {ending}" if nodes else ending
+    node_id = event.attributes.get("node", "")
+    for copy in snapshot.info.unusable_copies:
+        if (copy.volume, copy.node_id, copy.state) == (event.object_name, node_id, VOLUME_COPY_STATE_DIVERGED):
+            return f"Those writes may be in the diverged copy on {snapshot.node_name(node_id)}. {ending}"
+    return ending
 
 
 def _without_leader(snapshot: Snapshot, volume: str, no_leader_key: str) -> ClusterProblem:

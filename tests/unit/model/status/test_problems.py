@@ -414,11 +414,12 @@ def test_the_signal_is_named(code: int, remark: str) -> None:
 
 
 def test_the_notice_of_a_failover_names_only_a_copy_that_exists() -> None:
-    """The user may have removed the copy, or its node."""
-    event = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW)
+    """The user may have removed the copy, or its node. The copy that another failover has left lacks those writes."""
+    event = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW, attributes={"node": "n2"})
     snapshot = replace(healthy(), events=[event])
     assert only(snapshot).advice == "This notice ends on its own."
-    snapshot.info.unusable_copies.add(volume="data", node_id="n2", state=types.VOLUME_COPY_STATE_DIVERGED)
+    for node_id in ("n1", "n2"):
+        snapshot.info.unusable_copies.add(volume="data", node_id=node_id, state=types.VOLUME_COPY_STATE_DIVERGED)
     (notice,) = (each for each in find_problems(snapshot) if "failed over" in each.summary)
     assert "in the diverged copy on node-2." in notice.advice
 
