@@ -24,6 +24,7 @@ from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
 from orch_manager.state.reconcile_errors import ReconcileErrors
 from orch_manager.state.traffic import TrafficTable
+from orch_manager.state.volumes.copies import node_name
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
 from orch_manager.store.schema import StoreObject
@@ -298,7 +299,7 @@ class SessionRegistry:
             self._leadership_id,
             topic_digests=topic_digests,
         )
-        session = AgentSession(session_id, node_id, assignments)
+        session = AgentSession(session_id, node_id, node_name(self.store, node_id), assignments)
         session.unwritten = unwritten
         session.origin = origin
         # Another stream of the node may have attached during the write.

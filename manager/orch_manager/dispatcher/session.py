@@ -20,6 +20,7 @@ _OUTBOX_MESSAGES: Final = 1_000
 #: The limit on concurrent calls to one node.
 _OPEN_CALLS: Final = 100
 _DRAINED_BATCH_ITEMS: Final = 1_000
+CHECK_NODE_ADVICE: Final = "check its power, its network and orchd, and try again when `orch node ls` shows it as ready"
 
 
 class AgentSession:
@@ -28,12 +29,14 @@ class AgentSession:
     Args:
         session_id: unique to each stream.
         node_id: the agent's node.
+        node_name: what errors call that node.
         assignments: tracks what the agent has been sent.
     """
 
-    def __init__(self, session_id: str, node_id: str, assignments: NodeAssignments) -> None:
+    def __init__(self, session_id: str, node_id: str, node_name: str, assignments: NodeAssignments) -> None:
         self.session_id = session_id
         self.node_id = node_id
+        self.node_name = node_name
         self.assignments = assignments
         self.origin = Origin()
         #: Whether the node's daemon has announced that it will exit and leave its tasks running.
@@ -126,7 +129,7 @@ class AgentSession:
         """
         if len(self._calls) >= _OPEN_CALLS:
             raise ResourceExhausted(
-                f"cannot query node {self.node_id}", f"{_OPEN_CALLS} requests are in progress", "try again"
+                f"cannot query node {self.node_name}", f"{_OPEN_CALLS} requests are in progress", "try again"
             )
         response: asyncio.Future[NodeCallResult] = asyncio.get_running_loop().create_future()
         self._calls[call.call_id] = response
@@ -136,7 +139,7 @@ class AgentSession:
                 return await response
         except TimeoutError as error:
             reason = f"no response within {timeout_s:g} s"
-            raise Unavailable(f"cannot query node {self.node_id}", reason, "check the node and try again") from error
+            raise Unavailable(f"cannot query node {self.node_name}", reason, CHECK_NODE_ADVICE) from error
         finally:
             self._calls.pop(call.call_id, None)
 
@@ -155,7 +158,7 @@ class AgentSession:
         for response in self._calls.values():
             if not response.done():
                 response.set_exception(
-                    Unavailable(f"cannot query node {self.node_id}", "its agent disconnected", "try again")
+                    Unavailable(f"cannot query node {self.node_name}", "its agent disconnected", CHECK_NODE_ADVICE)
                 )
         self._calls.clear()
 

@@ -11,6 +11,8 @@ from typing import Any, Final, TypeVar
 import grpc.aio
 
 from orch_manager.dispatcher.node_liveness import SessionRegistry
+from orch_manager.dispatcher.session import CHECK_NODE_ADVICE, AgentSession
+from orch_manager.state.volumes.copies import node_name
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
@@ -41,15 +43,17 @@ class Relay:
     The caller uses `send` and `outputs`. The broker uses the other methods, for the node's side.
     """
 
-    def __init__(self, relay_id: str, node_id: str, call: RelayCall, session_closed: asyncio.Event) -> None:
+    def __init__(self, relay_id: str, call: RelayCall, session: AgentSession) -> None:
         self.relay_id = relay_id
         #: Set when the node's session closes. The agent ends its relays with its session, so there is no need to wait
         #: for a keepalive to fail.
-        self.session_closed = session_closed
-        self.node_id = node_id
+        self.session_closed = session.is_closed
+        self.node_id = session.node_id
         self.call = call
         #: The last output if the stream breaks. It comes from the broker, and not from the node.
-        self.interruption = CallError(code="UNAVAILABLE", message=f"the stream to node {node_id} was interrupted")
+        self.interruption = CallError(
+            code="UNAVAILABLE", message=f"the stream to node {session.node_name} was interrupted"
+        )
         self.opened = asyncio.Event()
         self.done = asyncio.Event()
         #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
@@ -139,15 +143,15 @@ class RelayBroker:
         """
         await self._registry.wait_for_agents(node_id)
         session = self._registry.sessions.get(node_id)
+        what = f"cannot reach node {node_name(self._registry.store, node_id)}"
         if session is None:
-            advice = "check that orchd is running there: orch node ls"
-            raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", advice)
+            raise Unavailable(what, "its agent is not attached", CHECK_NODE_ADVICE)
         caller = current_call().caller
         call.client = caller.share
-        refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
+        refusal = ResourceExhausted(what, "too many streams are open", "close some")
         self._permits.limit = _MAX_RELAYS + _RELAYS_PER_NODE * len(self._registry.sessions)
         with self._permits.acquire(call.client, refusal):
-            relay = Relay(self._registry.ids.new(), node_id, call, session.is_closed)
+            relay = Relay(self._registry.ids.new(), call, session)
             self._relays[relay.relay_id] = relay
             try:
                 session.send(ManagerMessage(relay=RelayDirective(relay_id=relay.relay_id)))
@@ -156,7 +160,7 @@ class RelayBroker:
                         await relay.opened.wait()
                 except TimeoutError as error:
                     reason = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
-                    raise Unavailable(f"cannot reach node {node_id}", reason, "check the node and try again") from error
+                    raise Unavailable(what, reason, CHECK_NODE_ADVICE) from error
                 yield relay
             finally:
                 relay.kills_command = (call.exec.interactive or call.exec.tty) and self._is_revoked(caller)

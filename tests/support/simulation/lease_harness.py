@@ -206,7 +206,7 @@ class LeaseHarness:
         self._sessions.clear()
 
     def attach(self, node_id: str) -> AgentSession:
-        self._sessions[node_id] = AgentSession("session", node_id, None)  # type: ignore[arg-type]
+        self._sessions[node_id] = AgentSession("session", node_id, node_id, None)  # type: ignore[arg-type]
         return self._sessions[node_id]
 
     def connect(self) -> None:
