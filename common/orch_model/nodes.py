@@ -59,6 +59,18 @@ def node_problems(node: Node) -> str:
     return ", ".join(filter(None, (node.description.pool_failure, *node.description.problems)))
 
 
+def disk_failure(node: Node | None, *, with_pool: bool = True) -> str:
+    """Returns how the disk of a connected node's volumes has failed, or an empty string.
+
+    Pass `with_pool=False` for a plain volume, which a failure of the node's btrfs pool does not affect.
+    """
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
+        return ""
+    if with_pool and node.description.pool_failure:
+        return node.description.pool_failure
+    return node.description.disk_failure
+
+
 def node_role(node: Node) -> str:
     """Returns the role that a node should have: ``manager`` or ``worker``."""
     return "manager" if node.spec.desired_role == NODE_ROLE_MANAGER else "worker"

@@ -3669,8 +3669,8 @@ class ClusterInfoResponse(_message.Message):
 
     @_builtins.property
     def troubled_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeProtection]:
-        """The volumes that await a conversion, lack a recent standby, or have a standby while their own node is down. Only
-        the first few that the caller may see are listed.
+        """The volumes that are on a failed disk, await a conversion, lack a recent standby, or have a standby while their
+        own node is down. Only the first few that the caller may see are listed.
         """
 
     @_builtins.property

@@ -812,6 +812,7 @@ class NodeDescription(_message.Message):
     RESOURCE_PRESSURES_FIELD_NUMBER: _builtins.int
     BTRFS_PROBLEM_FIELD_NUMBER: _builtins.int
     POOL_FAILURE_FIELD_NUMBER: _builtins.int
+    DISK_FAILURE_FIELD_NUMBER: _builtins.int
     FIREWALL_PROBLEM_FIELD_NUMBER: _builtins.int
     HOST_FINDINGS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
@@ -833,6 +834,8 @@ class NodeDescription(_message.Message):
     """How the node's btrfs pool has failed: it is dead, read-only or missing, or it hangs. Empty if it works. While this
     is set, the node renews no leases.
     """
+    disk_failure: _builtins.str
+    """The same for the disk of the node's plain volumes. This failure is also in `problems`, and does not affect leases."""
     firewall_problem: _builtins.str
     """Unused, but nodes of version 0.2.0 report it, and managers of that version store it."""
     @_builtins.property
@@ -907,12 +910,13 @@ class NodeDescription(_message.Message):
         resource_pressures: _abc.Iterable[Global___ResourcePressure] | None = ...,
         btrfs_problem: _builtins.str = ...,
         pool_failure: _builtins.str = ...,
+        disk_failure: _builtins.str = ...,
         firewall_problem: _builtins.str = ...,
         host_findings: _abc.Iterable[Global___HostFinding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "policies", b"policies", "pool_failure", b"pool_failure", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["btrfs_problem", b"btrfs_problem", "data_path_address", b"data_path_address", "data_path_key", b"data_path_key", "denied_privileges", b"denied_privileges", "device_problems", b"device_problems", "devices", b"devices", "disk_failure", b"disk_failure", "engine", b"engine", "features", b"features", "firewall_problem", b"firewall_problem", "host_findings", b"host_findings", "hostname", b"hostname", "is_ipv6_only", b"is_ipv6_only", "platform", b"platform", "policies", b"policies", "pool_failure", b"pool_failure", "problems", b"problems", "resource_pressures", b"resource_pressures", "resources", b"resources", "route_problem", b"route_problem", "routes", b"routes", "source_addresses", b"source_addresses", "stop_reason", b"stop_reason", "web_ui_port", b"web_ui_port"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -501,6 +501,7 @@ class Agent:
         description.source_addresses.extend(each for each in sources if each != description.data_path_address)
         description.btrfs_problem = self._pool_monitor.problem
         description.pool_failure = self._pool_monitor.probe.failure
+        description.disk_failure = self._health.disk_probe.failure
         description.resource_pressures.extend(self._pressure_monitor.pressures)
         for pressure in description.resource_pressures:
             pressure.blocks_tasks = self._health.is_unusable(pressure.capacity.path)

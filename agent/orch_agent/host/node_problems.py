@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.host.disk_probe import directory_probe
 from orch_agent.packet_client import PacketLink
 from orch_network.protocol import OP_PING
 from orch_proto import defaults
@@ -20,6 +21,7 @@ from orch_support.waiting import until_tick_s
 
 log = loggers.get("node")
 _INTERVAL_S = defaults.NODE_CHECK_INTERVAL_MS / 1000
+_DISK_PROBE_INTERVAL_S = 5 * _INTERVAL_S
 _STABLE_S = defaults.NODE_PROCESS_STABLE_MS / 1000
 #: Every task writes to these subdirectories of the state directory. Each may be on a separate file system.
 _TASK_DIRECTORIES = ("", "snapshots", "logs")
@@ -87,13 +89,15 @@ class NodeHealth:
         self._reserves = {state_dir / name: defaults.NODE_FREE_STATE_BYTES for name in _TASK_DIRECTORIES}
         self._reserves[run_dir] = defaults.NODE_FREE_RUN_BYTES
         self._problems: dict[str | Path, str] = {}
+        #: Tests the disk of the plain volumes. Its failure is also reported as `NodeDescription.disk_failure`.
+        self.disk_probe = directory_probe(state_dir / "volumes")
         #: How often other programs have changed the host's firewall rules, as the network process last reported it.
         self.firewall_changes = 0
 
     @property
     def problems(self) -> list[str]:
         """The problems that currently prevent the node from starting tasks."""
-        return sorted(filter(None, self._problems.values()))
+        return sorted(filter(None, [*self._problems.values(), self.disk_probe.failure]))
 
     def is_unusable(self, directory: str) -> bool:
         """Returns whether the given directory currently has a storage problem, such as being full or read-only."""
@@ -101,6 +105,7 @@ class NodeHealth:
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Runs the checks until cancelled, calling `on_change` whenever `problems` changes."""
+        self.disk_probe.on_change = on_change
         async with TaskGroup() as group:
             group.create_task(self._watch_storage(on_change))
             for name, link, operation in self._processes:
@@ -126,6 +131,7 @@ class NodeHealth:
         while True:
             for directory, problem in (await asyncio.to_thread(self._check_storage)).items():
                 self._record(directory, f"{directory} {problem}" if problem else "", on_change)
+            await self.disk_probe.check(max_age_s=_DISK_PROBE_INTERVAL_S)
             await asyncio.sleep(until_tick_s(_INTERVAL_S))
 
     def _check_storage(self) -> dict[Path, str]:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
-from orch_agent.volumes.pool_probe import PoolProbe
+from orch_agent.host.disk_probe import DiskProbe
 from orch_agent.volumes.store import VolumeStore
 from orch_proto import defaults
 from orch_support import loggers
@@ -39,7 +39,8 @@ class PoolMonitor:
         self._mounting_tasks = mounting_tasks
         #: Why the node cannot put volumes on btrfs, or "" if it can. Reported as `NodeDescription.btrfs_problem`.
         self.problem = self._pool.problem()
-        self.probe = PoolProbe(store)
+        #: Its failure is reported as `NodeDescription.pool_failure`.
+        self.probe = DiskProbe(f"the btrfs pool {self._pool.path}", self._write_probe)
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Monitors the pool until it is cancelled. Calls `on_change` when `problem` or `probe.failure` changes."""
@@ -75,6 +76,12 @@ class PoolMonitor:
         finally:
             stop.set()
             own_thread.shutdown(wait=False)
+
+    def _write_probe(self) -> bool:
+        if self._pool.exists():
+            return self._pool.write_probe()
+        # A node needs no pool unless it has a volume whose data was in one.
+        return not any(map(self._store.is_subvolume, self._store.names()))
 
     def _read(self) -> tuple[bool, str]:
         exists = False

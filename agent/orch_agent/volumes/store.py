@@ -6,6 +6,7 @@ For a volume on btrfs, `_data` is a link to a subvolume in the pool.
 """
 
 import contextlib
+import errno
 import os
 import secrets
 import stat
@@ -54,7 +55,7 @@ class Volume:
     labels: Mapping[str, str]
     #: The creation time in RFC 3339 format.
     created: str
-    #: Describes the damage to `volume.json`. Empty if it is intact.
+    #: Why `volume.json` cannot be read. Empty if it is intact.
     damage: str = ""
     #: Whether the data is a subvolume in the node's btrfs pool.
     is_subvolume: bool = False
@@ -461,7 +462,9 @@ class VolumeStore:
         try:
             metadata = msgspec.json.decode((directory / _METADATA_FILE).read_bytes(), type=_Metadata)
             return volume(metadata.labels, metadata.created)
-        except (OSError, UnicodeError, msgspec.DecodeError):
+        except (OSError, UnicodeError, msgspec.DecodeError) as error:
+            if isinstance(error, OSError) and error.errno == errno.EIO:
+                return volume({}, "", damage=f"{directory} cannot be read ({error.strerror}); check the disk")
             if not directory.is_dir():
                 raise VolumeNotFound(f"no volume {name!r} on this node", "list volumes with orch volume ls") from None
         effect = "the volume keeps its data but has no labels until the next task mounts it"

@@ -12,7 +12,7 @@ from shlex import quote
 from typing import Final, get_args
 
 from orch_model.compatibility import stopped_managers
-from orch_model.nodes import node_problems
+from orch_model.nodes import disk_failure, node_problems
 from orch_model.reconcile_errors import RECONCILE_ERROR_TOPIC
 from orch_model.rollback_targets import offered_rollback
 from orch_model.services.releases import is_paused_by_failure, is_successful
@@ -38,7 +38,7 @@ from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import RECONCILE_ERROR_ADVICE
 from orch_model.status.snapshot import Snapshot
-from orch_model.status.standby_problems import standby_problems, stranded_standby
+from orch_model.status.standby_problems import failure_under, standby_problems, stranded_standby
 from orch_model.status.unsuitable_networks import unsuitable_network_problems
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.status.user_problems import user_problems
@@ -179,10 +179,10 @@ def _node_problem(snapshot: Snapshot, node: Node, *, is_lost_manager: bool) -> C
             f"Check its power, its network and orchd. If it is gone for good, run {removal}, "
             "which says what to do about its data."
         )
-    elif node.description.pool_failure:
+    elif disk_failure(node):
         summary = "has a failed disk"
-        cause = node.description.pool_failure
-        advice = "See dmesg on that host, then mount, repair or replace the disk. Volumes with a standby can fail over."
+        cause = ", ".join(filter(None, (node.description.pool_failure, node.description.disk_failure)))
+        advice = "See dmesg on that host, then mount, repair or replace the disk."
         command = "orch volume ls"
     elif is_lost_manager:
         summary, cause, advice, command = _lost_manager(snapshot, node)
@@ -497,6 +497,13 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             )
         save = "When the node is up, save" if copy.node_id in snapshot.down else "Save"
         advice = f"{save} the data if you need it. Then run `orch volume rm --node {target}`."
+        command = export_command(copy.volume, node)
+        if failure_under(snapshot, copy):
+            advice = (
+                "Its disk has failed. If you can repair the disk, save the data then. "
+                f"When the disk works or has been replaced, run `orch volume rm --node {target}`."
+            )
+            command = "orch volume ls"
         if is_from_before_restore(copy.volume):
             summary = f"is kept on {node}"
             cause = "it has the data that a restore or a failover has replaced"
@@ -516,7 +523,7 @@ def _volumes(snapshot: Snapshot) -> Iterator[ClusterProblem]:
             summary,
             cause,
             advice,
-            export_command(copy.volume, node),
+            command,
             since_unix_ms=copy.meta.updated_at_unix_ms,
             stack=stack or "",
         )

@@ -24,7 +24,7 @@ from orch_model.services.rollouts import was_rolled_back
 from orch_model.services.slot_health import exit_advice
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
-from orch_model.status.standby_problems import outage_advice, stranded_standby
+from orch_model.status.standby_problems import failed_disk_advice, failure_under, outage_advice, stranded_standby
 from orch_model.volumes.copies import loss_advice
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -259,8 +259,12 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
 def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -> Finding:
     down = [node_id for node_id in unready_node_ids(task) if node_id in snapshot.down]
     protection = stranded_standby(snapshot, volume) if down else None
+    troubled = (each for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
+    on_failed_disk = next((each for each in troubled if failure_under(snapshot, each.copy)), None)
     repair: Repair | None = None
-    if protection:
+    if on_failed_disk:
+        advice = failed_disk_advice(snapshot, on_failed_disk)
+    elif protection:
         advice, _, offers_failover = outage_advice(snapshot, volume, down[0], protection.copy.standby.node_id)
         if offers_failover:
             repair = Repair(RepairKind.FAIL_OVER_VOLUME, volume)

@@ -1,4 +1,4 @@
-"""Finds volumes whose standby is missing, failing or too old, or that await conversion to or from btrfs.
+"""Finds volumes whose disk has failed, whose standby is missing, failing or too old, or that await a btrfs conversion.
 
 A standby is a recent snapshot of a volume on another node.
 """
@@ -10,10 +10,12 @@ from dataclasses import replace
 from shlex import quote
 from typing import NamedTuple
 
+from orch_model.nodes import disk_failure
 from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import confirm_command, unconfirmed_reason
 from orch_proto.control_pb2 import VolumeProtection
+from orch_proto.objects_pb2 import VolumeCopy
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
 
 
@@ -53,6 +55,8 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
     """
     node = snapshot.node_name(node_id)
     bring_back = f"Bring {node} back, which loses nothing."
+    if disk_failure(snapshot.nodes.get(node_id)):
+        bring_back = f"Repair the disk of {node}, if you can."
     if not standby_node_id:
         return OutageAdvice(
             f"{bring_back} If it is lost for good, restore a backup.", f"orch backup ls {quote(volume)}"
@@ -69,8 +73,30 @@ def outage_advice(snapshot: Snapshot, volume: str, node_id: str, standby_node_id
     return OutageAdvice(text, "orch volume ls", offers_failover=True)
 
 
+def failure_under(snapshot: Snapshot, copy: VolumeCopy) -> str:
+    """Returns how the disk under a volume copy has failed, or an empty string."""
+    return disk_failure(snapshot.nodes.get(copy.node_id), with_pool=copy.is_subvolume)
+
+
+def failed_disk_advice(snapshot: Snapshot, volume: VolumeProtection) -> str:
+    """Returns the advice for a volume on a failed disk: fail over, restore a backup, or do without the data."""
+    copy = volume.copy
+    if copy.standby.snapshot_id:
+        return outage_advice(snapshot, copy.volume, copy.node_id, copy.standby.node_id).text
+    if volume.has_backup:
+        restore = f"orch volume restore {quote(copy.volume)}"
+        return f"Repair the disk, if you can. Or restore the last backup on another node with `{restore}`."
+    node = quote(snapshot.node_name(copy.node_id))
+    return (
+        "It has no standby and no backup, so orch has no other copy. Repair the disk, if you can. "
+        "A disk that is only read-only can still be exported. To continue from an archive on another node, "
+        f"run `orch volume import --force --node NODE {quote(copy.volume)} FILE`. "
+        f"`orch node drain --force {node}` starts its tasks elsewhere WITHOUT the data."
+    )
+
+
 def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) -> Iterator[ClusterProblem]:
-    """Yields a problem for each volume copy that lacks a current standby, awaits conversion or is on a down node.
+    """Yields a problem for each volume copy that lacks a current standby, awaits conversion or is out of reach.
 
     `nodes` has the problems of the nodes by node ID, to link to as causes.
     """
@@ -78,6 +104,9 @@ def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) ->
         copy = volume.copy
         if copy.state == VOLUME_COPY_STATE_LOST:
             continue  # a lost copy is reported as a separate problem
+        if failure := failure_under(snapshot, copy):
+            yield _on_failed_disk(snapshot, volume, failure, nodes[copy.node_id].key if copy.node_id in nodes else "")
+            continue
         if not lacks_protection(volume, snapshot.now_unix_ms) and copy.node_id not in snapshot.down:
             continue  # its node is not down, but has yet to connect to a new leader
         about = ClusterProblem(
@@ -93,6 +122,22 @@ def standby_problems(snapshot: Snapshot, nodes: Mapping[str, ClusterProblem]) ->
         problem = _conversion(snapshot, volume, about) if volume.needs_conversion else _standby(snapshot, volume, about)
         down = [key for key in (copy.node_id, copy.standby.node_id) if key in snapshot.down and key in nodes]
         yield replace(problem, caused_by=nodes[down[0]].key) if down else problem
+
+
+def _on_failed_disk(snapshot: Snapshot, volume: VolumeProtection, failure: str, caused_by: str) -> ClusterProblem:
+    copy = volume.copy
+    return ClusterProblem(
+        f"volume/{copy.id}/disk",
+        Severity.CRITICAL,
+        "volume",
+        copy.volume,
+        f"is on the failed disk of {snapshot.node_name(copy.node_id)}",
+        failure,
+        failed_disk_advice(snapshot, volume),
+        "orch volume ls",
+        caused_by=caused_by,
+        stack=snapshot.stack_of_volume(copy.volume),
+    )
 
 
 def _conversion(snapshot: Snapshot, volume: VolumeProtection, about: ClusterProblem) -> ClusterProblem:

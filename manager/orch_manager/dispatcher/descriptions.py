@@ -52,6 +52,7 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     accepted.problems[:] = _printable(reported.problems)
     accepted.device_problems[:] = _printable(reported.device_problems)
     accepted.btrfs_problem, accepted.pool_failure = _printable([reported.btrfs_problem, reported.pool_failure])
+    (accepted.disk_failure,) = _printable([reported.disk_failure])
     for finding in accepted.host_findings:
         finding.subject, finding.why, finding.advice = _printable([finding.subject, finding.why, finding.advice])
     for pressure in accepted.resource_pressures:

@@ -11,6 +11,7 @@ from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import is_replica, local_volumes
 from orch_model import devices, generic_resources
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
+from orch_model.nodes import disk_failure
 from orch_model.services.restart import was_lost
 from orch_model.services.standalone_runs import awaits_start
 from orch_proto import defaults
@@ -217,8 +218,8 @@ class NodeSet:
         self._by_load: list[NodeInfo] = []
         #: How many nodes have each host name.
         self.hostnames: Counter[str] = Counter()
-        #: How the btrfs pools of nodes that are up have failed, by node ID.
-        self.pool_failures: dict[str, str] = {}
+        #: The nodes that are up and have a failed disk or btrfs pool, by ID.
+        self.with_failed_disk: dict[str, Node] = {}
 
     def by_load(self) -> list[NodeInfo]:
         """Returns the nodes sorted by their number of live tasks (`staying`), and then by ID.
@@ -243,16 +244,16 @@ class NodeSet:
             self.hostnames[info.node.description.hostname] -= 1
             info.set_node(node)
         self.hostnames[node.description.hostname] += 1
-        self.pool_failures.pop(node.id, None)
-        if node.description.pool_failure and task_states.node_is_up(node):
-            self.pool_failures[node.id] = node.description.pool_failure
+        self.with_failed_disk.pop(node.id, None)
+        if disk_failure(node):
+            self.with_failed_disk[node.id] = node
 
     def drop_node(self, node_id: str) -> None:
         """Removes a node."""
         if (info := self.infos.pop(node_id, None)) is None:
             return
         self._by_load.remove(info)
-        self.pool_failures.pop(node_id, None)
+        self.with_failed_disk.pop(node_id, None)
         self.hostnames -= Counter([info.node.description.hostname])
         for task_id in list(info.task_ids):
             self.volumes.drop_task(task_id)

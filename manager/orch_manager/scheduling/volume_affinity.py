@@ -38,6 +38,7 @@ from orch_manager.state.volumes.copies import (
     is_replica,
     local_volumes,
 )
+from orch_model.nodes import disk_failure
 from orch_model.services.constraints import first_violated
 from orch_model.services.modes import is_standalone
 from orch_model.volumes.copies import export_command, loss_advice
@@ -218,14 +219,14 @@ class Affinities:
     def blocked(self) -> dict[str, str]:
         """The nodes whose copy of one of the volumes must not be mounted, as {node ID: reason}.
 
-        Such a copy is stale, diverged, orphaned, locked by a transfer, or in a pool that has failed. A task that was
-        sent to a failed pool would only use up its restart attempts and lengthen its restart delay.
+        Such a copy is stale, diverged, orphaned, locked by a transfer, or on a disk that has failed. A task that was
+        sent to a failed disk would only use up its restart attempts and lengthen its restart delay.
         """
         found = {}
-        for node_id, failure in self._nodes.pool_failures.items():
+        for node_id, failed_node in self._nodes.with_failed_disk.items():
             for volume in self._volumes:
                 copy = self._nodes.volumes.copies(volume).get(node_id)
-                if copy is not None and copy.is_subvolume:
+                if copy is not None and (failure := disk_failure(failed_node, with_pool=copy.is_subvolume)):
                     advice = self._recovery_advice(volume, self._nodes.infos[node_id])
                     found[node_id] = f"volume {volume} is on {self._name(node_id)}, where {failure} ({advice})"
         for copy in self._copies:
@@ -367,7 +368,7 @@ class Affinities:
         return bool(copy.standby.snapshot_id) and copy.standby.node_id in self._nodes.infos
 
     def _recovery_advice(self, volume: str, info: NodeInfo) -> str:
-        """Returns advice on how to recover a volume with a backup or standby when its node is unavailable."""
+        """Returns advice on how to recover a volume when its node or its disk is unavailable."""
         index = self._nodes.volumes
         copy = index.copies(volume).get(info.node.id) or VolumeCopy()
         if self._has_standby(copy) and copy.is_leased:
@@ -376,6 +377,8 @@ class Affinities:
             return f"to continue from its standby: orch volume failover {volume}"
         if index.policies(volume).HasField("backup"):
             return f"to continue from its last backup: orch volume restore {volume}"
+        if not index.is_protected(volume):
+            return "it has no standby and no backup"
         return "it has no standby yet, and never starts empty"
 
     def _conflict(self, affinity: Affinity) -> str:

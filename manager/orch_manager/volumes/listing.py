@@ -18,6 +18,7 @@ from orch_manager.state.volumes.copies import (
 from orch_manager.state.volumes.protection import has_standby, policies_of
 from orch_manager.store.tables import StoreReader
 from orch_model.backups.repositories import repository_of
+from orch_model.nodes import disk_failure
 from orch_model.volumes.drivers import LOCAL, redact
 from orch_model.volumes.operations import ACTIVITIES
 from orch_proto.backups_pb2 import BackupRecord
@@ -43,8 +44,7 @@ def describe(reader: StoreReader, node_id: str, volume: LocalVolume) -> None:
     volume.last_backup_unix_ms = backups.last.time_unix_ms if backups and is_backed_up else 0
     volume.standby_ms = policies_of(reader, volume.name).standby_ms if volume.state in (CURRENT, LOST) else 0
     volume.is_leased = copy.is_leased and copy.state == CURRENT
-    if copy.is_subvolume and (node := reader.get(Node, node_id)) and node.description.pool_failure:
-        volume.damage = node.description.pool_failure
+    volume.damage = disk_failure(reader.get(Node, node_id), with_pool=copy.is_subvolume) or volume.damage
     is_sent = has_standby(reader, copy)
     volume.standby_node = node_name(reader, copy.standby.node_id) if is_sent else ""
     volume.standby_unix_ms = copy.standby.taken_at_unix_ms if is_sent else 0

@@ -99,6 +99,7 @@ def test_an_agents_checks_share_their_wakeups(tmp_path: Path, monkeypatch: pytes
             worker = make_node(tmp_path / "tasks", group, ScriptedNode()).worker
             await worker.runtime_connected()
             worker.apply_assignments(assigned())
+            (tmp_path / "volumes").mkdir()
             health = NodeHealth(cast("Any", link), cast("Any", Link()), tmp_path, tmp_path)
             tasks = []
             for check in (

@@ -13,6 +13,7 @@ import pytest
 from orch_manager.control_loops.scheduler import Scheduler
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.volumes.copies import CURRENT, DIVERGED
+from orch_manager.store.transaction import Transaction
 from orch_manager.volumes.backups import records
 from orch_manager.volumes.backups.steps import BackupSteps
 from orch_manager.volumes.operations import planning, restores
@@ -27,9 +28,9 @@ from orch_proto.control_pb2 import (
     VolumeTransfer,
 )
 from orch_proto.node_pb2 import RelayOutput, TransferredVolume
-from orch_proto.objects_pb2 import Volume
+from orch_proto.objects_pb2 import Node, Volume
 from orch_proto.types_pb2 import DEPENDENCY_CONDITION_STARTED, MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from support.simulation.agents import Behaviour
 from support.simulation.backup_harness import willing_nodes
 from support.simulation.cluster import SimulatedCluster, service
@@ -274,3 +275,42 @@ async def test_a_restore_waits_until_the_scheduler_has_looked_again(cluster: Sim
     await cluster.set_team("blog")  # any write wakes the control loops
     await restoring
     assert places(cluster) == ["node1"]
+
+
+@simulated
+async def test_a_restore_avoids_a_failed_disk(cluster: SimulatedCluster) -> None:
+    """The node is still up, so the restore would otherwise replace the copy in place. A move stops no task in vain."""
+    description = cluster.agents[2].description
+    description.disk_failure = "the disk of /volumes cannot be written"
+    description.problems.append(description.disk_failure)
+    await cluster.stop()
+    await cluster.start()
+    await asyncio.sleep(20)
+    with pytest.raises(FailedPrecondition, match="on node2, the disk of /volumes cannot be written"):
+        await restore(cluster, [saved()], target="node2")
+    with pytest.raises(FailedPrecondition, match="on node2, the disk of /volumes cannot be written"):
+        await transfer(cluster, VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node1"))
+    (result,) = await restore(cluster, [saved()])
+    assert copies(cluster) == {result.target: (CURRENT, ["shop_db.1"]), "node2": (DIVERGED, [])}
+    assert places(cluster) == [result.target]
+
+
+@simulated
+async def test_a_node_that_has_just_lost_power_is_called_by_its_host_name(cluster: SimulatedCluster) -> None:
+    """It still counts as ready, so the move gets as far as asking it."""
+
+    def rename(transaction: Transaction) -> None:
+        node = transaction.edit(Node, "node1")
+        node.description.hostname = cluster.agents[1].description.hostname = "second"
+        transaction.update(node)
+
+    await cluster.store.update(rename, reason="test")
+    await cluster.stop()
+    await cluster.start()
+    await asyncio.sleep(20)
+    move = VolumeTransfer(kind=VolumeTransfer.KIND_MOVE, name="data", target="node1")
+    with (
+        patch.object(cluster.manager.registry.sessions["node1"], "send"),
+        pytest.raises(Unavailable, match=r"cannot query node second: no response.*check its power"),
+    ):
+        await transfer_outputs(cluster, move)

@@ -10,6 +10,7 @@ from orch_manager.state.volumes.copies import CURRENT, LOST, copies_of, is_usabl
 from orch_manager.state.volumes.protection import has_standby, policies_of, records_of
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.backups.recovery_mode import is_in_recovery_mode
+from orch_model.nodes import disk_failure
 from orch_model.status.standby_problems import lacks_protection
 from orch_model.volumes.protection import is_on_btrfs
 from orch_proto.control_pb2 import VolumeProtection
@@ -55,12 +56,19 @@ def protection_of(reader: StoreReader, copy: VolumeCopy) -> VolumeProtection:
 
 
 def troubled_volumes(reader: StoreReader, copies: Iterable[VolumeCopy], now_ms: int) -> Iterator[VolumeProtection]:
-    """Yields the protection summary of each of the given btrfs volume copies that needs attention.
+    """Yields the protection summary of each copy on a failed disk, and of each given btrfs copy that needs attention.
 
     Such a copy awaits a conversion, lacks a recent standby, or is on a node that is down while it has or should have a
     standby.
     """
-    for copy in copies:
+    on_failed_disks = {
+        copy.id: copy
+        for node in filter(disk_failure, reader.all(Node))
+        for copy in reader.find(VolumeCopy, node_id=node.id)
+        if known_state(copy) == CURRENT and disk_failure(node, with_pool=copy.is_subvolume)
+    }
+    yield from (protection_of(reader, copy) for copy in on_failed_disks.values())
+    for copy in (each for each in copies if each.id not in on_failed_disks):
         found = protection_of(reader, copy)
         is_out_of_reach = not node_is_up(reader.get(Node, copy.node_id))
         # During an outage, a standby is kept even if the `standby` policy has been removed.

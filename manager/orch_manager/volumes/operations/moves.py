@@ -29,6 +29,7 @@ from orch_manager.volumes.operations.execution import Execution
 from orch_manager.volumes.operations.planner import Planner
 from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.standbys.sending import refresh_during_move, send_snapshot
+from orch_model.nodes import disk_failure
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
 from orch_proto import defaults
 from orch_proto.node_pb2 import Progress, RelayCall, VolumeReadCall, VolumeReport, VolumeWriteCall
@@ -49,6 +50,11 @@ _POOL_CHECK_S: Final = 0.5
 async def plan_move(planner: Planner) -> Plan:
     """Plans the move of a volume and of those that the same tasks need."""
     source = planner.source or planner.only_node(await planner.nodes_with_data(planner.request.name))
+    copy = copy_on(planner.store, planner.request.name, source)
+    failure = disk_failure(planner.store.get(Node, source), with_pool=False)
+    if failure and not (copy and copy.is_subvolume):
+        why = f"on {planner.node_name(source)}, {failure}"
+        raise FailedPrecondition(planner.what, why, "`orch status` says how to continue on another node")
     return await plan_move_between(planner, source, planner.target, force=planner.request.force)
 
 

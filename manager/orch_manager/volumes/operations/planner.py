@@ -21,6 +21,7 @@ from orch_manager.state.volumes.copies import (
     STALE,
     actual_state,
     copies_of,
+    copy_on,
     current_copies,
     kept_copies,
     lost_copies,
@@ -35,6 +36,7 @@ from orch_manager.volumes.operations.planning import Plan
 from orch_manager.volumes.operations.runner import OperationRunner
 from orch_manager.volumes.standbys.locks import SnapshotLocks
 from orch_model.backups.times import backup_time
+from orch_model.nodes import disk_failure
 from orch_model.volumes.copies import loss_advice
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
@@ -122,6 +124,11 @@ class Planner:
         """Returns whether a node exists and is not down."""
         return node_is_up(self.store.get(Node, node_id))
 
+    def is_on_failed_disk(self, volumes: Sequence[str], node_id: str) -> bool:
+        """Returns whether a node is up, but the disk under its copies of some volumes has failed."""
+        copies = filter(None, (copy_on(self.store, name, node_id) for name in volumes))
+        return bool(disk_failure(self.store.get(Node, node_id), with_pool=any(copy.is_subvolume for copy in copies)))
+
     async def nodes_with_data(self, name: str) -> list[str]:
         """Returns the nodes that have a volume's data. They are asked if it has no record, as for anonymous volumes."""
         node_calls = self.leader.node_calls
@@ -208,6 +215,8 @@ class Planner:
         """Checks that new data on another node does not separate running tasks from their other volumes."""
         if plan.source == plan.target or not self.is_up(plan.source):
             return
+        if self.is_on_failed_disk(plan.volumes, plan.source):
+            return  # The other volumes cannot be moved first.
         name = plan.volumes[0]
         using = await self.read(mounts.mounting_tasks, [name], plan.source)
         group = await self.read(mounts.volumes_to_move, name, plan.source) if using else ()

@@ -29,6 +29,7 @@ from orch_manager.volumes.placement import (
     without_containers,
 )
 from orch_model.enums import enum_word
+from orch_model.nodes import disk_failure
 from orch_model.volumes.copies import name_before_restore, unconfirmed_reason
 from orch_proto.control_pb2 import VolumeTransfer
 from orch_proto.node_pb2 import VolumeWriteCall
@@ -170,8 +171,11 @@ def check_target(reader: StoreReader, plan: Plan) -> None:
     """Checks that the tasks that need the source's copies can run on the target.
 
     Raises:
-        FailedPrecondition: the target is not eligible for a task, or has no room for it.
+        FailedPrecondition: the target's disk has failed, or it is not eligible for a task, or has no room for it.
     """
+    if failure := disk_failure(reader.get(Node, plan.target), with_pool=False):
+        why = f"on {node_name(reader, plan.target)}, {failure}"
+        raise FailedPrecondition(plan.what, why, "choose another node, or repair that disk first")
     tasks = dependents(reader, plan.volumes, plan.source) if plan.source != plan.target else []
     if plan.kind == Operation.KIND_FAILOVER:
         tasks = without_containers(tasks)

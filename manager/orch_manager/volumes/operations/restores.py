@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -197,10 +197,17 @@ class _RestoreChoices:
     async def _targets(self, volumes: tuple[str, ...], source: str) -> list[str]:
         """Returns the nodes to try, if the user has named none."""
         await self._planner.leader.broker.wait_for(source)
+        if self._planner.is_on_failed_disk(volumes, source):
+            # If no other node qualifies, a volume whose pool is missing can still be restored where it was.
+            with suppress(FailedPrecondition):
+                return await self._other_nodes(volumes, source)
         if node_is_up(self._store.get(Node, source)):
             in_place = Plan(self._what, volumes, source, source, kind=Operation.KIND_RESTORE)
             await self._planner.read(planning.check_default_target, in_place)
             return [source]
+        return await self._other_nodes(volumes, source)
+
+    async def _other_nodes(self, volumes: tuple[str, ...], source: str) -> list[str]:
         suitable = await self._planner.read(placement.suitable_targets, self._what, volumes, source)
         if self._request.new_name:
             # The constraints of the original's services may keep its data off some workers. A manager has the key
@@ -209,11 +216,12 @@ class _RestoreChoices:
         return await self._planner.read(placement.targets_with_other_volumes, volumes, source, suitable)
 
     async def _warn_about_source(self, plan: Plan) -> None:
-        """Warns of what stays behind on a node that is down or has been removed."""
+        """Warns of what stays behind on a node that is down, has a failed disk or has been removed."""
         node = self._planner.node_name(plan.source)
-        if plan.source == plan.target or self._planner.is_up(plan.source):
+        is_up = self._planner.is_up(plan.source)
+        if plan.source == plan.target or (is_up and not self._planner.is_on_failed_disk(plan.volumes, plan.source)):
             return
-        if self._store.get(Node, plan.source) is not None:
+        if not is_up and self._store.get(Node, plan.source) is not None:
             self._warn(f"{node} is down; if it is only cut off, its tasks may still be serving the old data")
         others = await self._planner.read(mounts.other_volumes, plan.volumes, plan.source)
         if awaited := ", ".join(name for name in others if _data_nodes(self._store, name) == [plan.source]):

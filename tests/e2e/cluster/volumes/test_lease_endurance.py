@@ -130,6 +130,6 @@ def test_routine_trouble_causes_no_failover_and_silences_no_task(tmp_path: Path,
             print(f"{trouble}: {max(ages_s[first:], default=0):.1f} s between renewals")
             assert "lease.ended" not in worker.log_file.read_text()
         print(f"longest gap between renewals: {max(ages_s):.1f} s, of a lease of {defaults.LEASE_MS // 1000} s")
-        assert "pool.failed" not in worker.log_file.read_text()
+        assert "disk.failed" not in worker.log_file.read_text()
         assert [each.id for each in playground.running("ledger_db")] == [task.id]
         assert {ack.node for ack in acks} == {WORKER}

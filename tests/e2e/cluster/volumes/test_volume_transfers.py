@@ -257,3 +257,19 @@ def test_a_drain_takes_the_volumes_along(cluster: Playground) -> None:
     assert os.getxattr(root / "data/blob", "trusted.mark") == b"1"
     assert "device nodes left out: 1" in cluster.orch("volume", "export", "shop_data", "-o", os.devnull).stderr
     cluster.deploy("shop", STACK % "any")
+
+
+@pytest.mark.parametrize("fault", ["dead", "read-only"])
+def test_the_status_names_a_failed_disk_under_a_plain_volume(cluster: Playground, fault: str) -> None:
+    """The node has no btrfs pool, and its task writes nothing. The problem ends when the disk works again."""
+    node = database(cluster)[0]
+    host = cluster.node_layout(node)
+    failure = f"the disk of {host.state_dir}/volumes cannot be written"
+    cluster.set_disk(node, fault)
+    try:
+        wait_for(lambda: failure in cluster.orch("status", ok=False).stdout, "the status to name the disk", 60)
+        assert f"volume shop_data is on the failed disk of {host.hostname}" in cluster.orch("status", ok=False).stdout
+        assert f"volume shop_data on {host.hostname}: {failure}" in cluster.orch("volume", "ls").stderr
+    finally:
+        cluster.set_disk(node, "ok")
+    wait_for(lambda: failure not in cluster.orch("status", ok=False).stdout, "the problem to end", 60)

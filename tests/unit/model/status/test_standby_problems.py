@@ -8,7 +8,7 @@ from orch_model.status.problems import NO_LEADER, Severity
 from orch_model.status.snapshot import Snapshot
 from orch_model.volumes.copies import confirm_command
 from orch_proto.objects_pb2 import NODE_STATE_DOWN
-from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
+from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_LOST
 from support.status.snapshots import MINUTE, NOW, by_key, healthy, only
 
 KEY = "volume/n1/data/protection"
@@ -109,3 +109,21 @@ def test_a_failed_conversion_to_btrfs_names_the_error_and_the_retry() -> None:
     assert "the disk is full" in problem.cause
     assert problem.advice.startswith("Make room.")
     assert "orch volume move data node-1" in problem.advice
+
+
+def test_the_advice_for_a_failed_disk_offers_another_copy() -> None:
+    """It offers the standby, or else the backup, or else says that there is neither."""
+    snapshot = with_standbys(data=0)
+    description = snapshot.nodes["n1"].description
+    description.disk_failure = "the disk of /volumes cannot be written"
+    description.problems.append(description.disk_failure)
+    snapshot.info.unusable_copies.add(id="n1/old", volume="old", node_id="n1", state=VOLUME_COPY_STATE_DIVERGED)
+    problems = by_key(snapshot)
+    assert (problems["node/n1"].severity, problems["node/n1"].cause) == (Severity.CRITICAL, description.disk_failure)
+    assert not any("export" in each.advice + each.command for each in problems.values())
+    assert "`orch volume failover data`" in problems["volume/n1/data/disk"].advice
+    (volume,) = snapshot.info.troubled_volumes
+    volume.copy.ClearField("standby")
+    assert "no standby and no backup" in by_key(snapshot)["volume/n1/data/disk"].advice
+    volume.has_backup = True
+    assert "`orch volume restore data`" in by_key(snapshot)["volume/n1/data/disk"].advice

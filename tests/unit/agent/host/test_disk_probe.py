@@ -1,4 +1,4 @@
-"""Only a pool that is dead, read-only, missing or hanging counts as failed. See decision 121."""
+"""Only a disk that is dead, read-only, missing or hanging counts as failed. See decision 121."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from orch_agent.volumes.pool_probe import PoolProbe
+from orch_agent.host.disk_probe import DiskProbe, directory_probe
+from orch_agent.volumes.pool_monitor import PoolMonitor
 from orch_agent.volumes.store import VolumeStore
 from orch_proto import defaults
 
 
-async def failure_of(probe: PoolProbe) -> str:
+async def failure_of(probe: DiskProbe) -> str:
     """Returns the result of a new write, however long that takes."""
     await probe.check()
     assert probe._write is not None
@@ -35,7 +36,7 @@ async def failure_of(probe: PoolProbe) -> str:
 )
 def test_an_error_is_a_failure_unless_it_is_a_shortage(number: int, failure: str) -> None:
     """The next successful write ends the failure."""
-    probe = PoolProbe(Mock(pool=Mock(path="/pool", write_probe=Mock(side_effect=[OSError(number, ""), True]))))
+    probe = DiskProbe("the btrfs pool /pool", Mock(side_effect=[OSError(number, ""), True]))
 
     async def scenario() -> None:
         assert await failure_of(probe) == failure
@@ -46,7 +47,7 @@ def test_an_error_is_a_failure_unless_it_is_a_shortage(number: int, failure: str
 
 def test_a_pool_is_missing_only_if_the_node_has_had_one(tmp_path: Path) -> None:
     """Its file system is not mounted, or the pool has been deleted from under a volume."""
-    probe = PoolProbe(VolumeStore(tmp_path))
+    probe = PoolMonitor(VolumeStore(tmp_path), lambda _: ()).probe
 
     async def scenario() -> None:
         assert await failure_of(probe) == ""
@@ -60,11 +61,11 @@ def test_a_pool_is_missing_only_if_the_node_has_had_one(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_slow_pool_works_until_a_write_has_hung_for_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_disk_works_until_a_write_has_hung_for_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """A check never waits for the disk, and never starts a second write."""
     completes = threading.Event()
     write = Mock(side_effect=lambda: completes.wait(60))
-    probe = PoolProbe(Mock(pool=Mock(write_probe=write)))
+    probe = DiskProbe("the disk", write)
 
     async def scenario() -> None:
         assert await probe.check()
@@ -76,3 +77,28 @@ def test_a_slow_pool_works_until_a_write_has_hung_for_too_long(monkeypatch: pyte
         assert write.call_count == 1
 
     asyncio.run(scenario())
+
+
+def test_a_directory_is_opened_for_each_check_but_rarely_written(tmp_path: Path) -> None:
+    """An idle node notices soon that its disk refuses writes, without keeping that disk busy."""
+    probe, file = directory_probe(tmp_path), tmp_path / ".probe"
+
+    async def scenario() -> None:
+        assert await failure_of(probe) == ""
+        written = file.read_bytes()
+        assert await failure_of(probe) == ""
+        assert file.read_bytes() == written != b""
+        file.unlink()
+        file.mkdir()
+        assert await failure_of(probe) == f"the disk of {tmp_path} cannot be written (Is a directory)"
+
+    asyncio.run(scenario())
+
+
+def test_an_io_error_is_not_called_damaged_metadata(tmp_path: Path) -> None:
+    """Nobody knows whether such a volume keeps its data."""
+    store = VolumeStore(tmp_path)
+    store.ensure("data")
+    (tmp_path / "data/volume.json").unlink()
+    (tmp_path / "data/volume.json").symlink_to("/proc/self/mem")  # Reading its first page fails with EIO.
+    assert store.inspect("data").damage == f"{tmp_path}/data cannot be read (Input/output error); check the disk"
