@@ -143,7 +143,7 @@ class RelayBroker:
         """
         await self._registry.wait_for_agents(node_id)
         session = self._registry.sessions.get(node_id)
-        what = f"cannot reach node {node_name(self._registry.store, node_id)}"
+        what = f"cannot reach node {session.node_name if session else node_name(self._registry.store, node_id)}"
         if session is None:
             raise Unavailable(what, "its agent is not attached", CHECK_NODE_ADVICE)
         caller = current_call().caller

@@ -33,7 +33,10 @@ def test_every_node_can_have_a_stream_open() -> None:
     async def scenario() -> None:
         calling_as(LOCAL)
         session = SimpleNamespace(
-            is_closed=asyncio.Event(), send=lambda message: broker._relays[message.relay.relay_id].opened.set()
+            node_id="node",
+            node_name="host",
+            is_closed=asyncio.Event(),
+            send=lambda message: broker._relays[message.relay.relay_id].opened.set(),
         )
         sessions = {f"node{number}": session for number in range(510)}
         registry = SimpleNamespace(sessions=sessions, ids=IdSource(), wait_for_agents=lambda _: asyncio.sleep(0))

@@ -25,7 +25,10 @@ def test_a_node_that_leaves_before_it_gets_the_call_ends_the_relay(failure: type
     async def scenario() -> None:
         calling_as(LOCAL)
         directives = asyncio.Queue[ManagerMessage]()
-        sessions = {"node": SimpleNamespace(is_closed=asyncio.Event(), send=directives.put_nowait)}
+        session = SimpleNamespace(
+            node_id="node", node_name="host", is_closed=asyncio.Event(), send=directives.put_nowait
+        )
+        sessions = {"node": session}
         broker = RelayBroker(
             cast("Any", SimpleNamespace(sessions=sessions, ids=IdSource(), wait_for_agents=AsyncMock()))
         )
