@@ -59,6 +59,18 @@ def node_problems(node: Node) -> str:
     return ", ".join(filter(None, (node.description.pool_failure, *node.description.problems)))
 
 
+def disk_failure(node: Node | None, *, with_pool: bool = True) -> str:
+    """Returns how the disk of a connected node's volumes has failed, or an empty string.
+
+    Pass `with_pool=False` for a plain volume, which a failure of the node's btrfs pool does not affect.
+    """
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
+        return ""
+    if with_pool and node.description.pool_failure:
+        return node.description.pool_failure
+    return node.description.disk_failure
+
+
 def node_role(node: Node) -> str:
     """Returns the role that a node should have: ``manager`` or ``worker``."""
     return "manager" if node.spec.desired_role == NODE_ROLE_MANAGER else "worker"
@@ -116,5 +128,9 @@ def missing_manager_reason(info: daemon_pb2.NodeInfoResponse) -> tuple[str, str]
     if info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
         return "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
     if info.role == NODE_ROLE_WORKER:
-        return "this node is a worker", "run the command on a manager, or select one with --host or a context"
+        advice = "run the command on a manager, or select one with --host or a context"
+        if info.session_connected:
+            return "this node is a worker", advice
+        recovery = "if all managers are lost for good, `orch cluster restore` brings the cluster back from a backup"
+        return "this node is a worker, and is not connected to a manager", f"{advice}; {recovery}"
     return "it is starting", "try again shortly; `orch node info` shows its state"

@@ -21,6 +21,7 @@ from orch_consensus.errors import StateUnsupported
 from orch_manager import datastores
 from orch_manager.ca.roots import issue_to_node, rotate_tokens, trusted_roots
 from orch_manager.clock import IdSource
+from orch_manager.releases.revision_choice import is_paused_or_at_canaries
 from orch_manager.releases.stops import as_started
 from orch_manager.state.autolock import current_key
 from orch_manager.state.task_states import COMPLETE, should_run
@@ -30,12 +31,24 @@ from orch_manager.store.schema import KINDS, StoreObject
 from orch_manager.store.snapshot import snapshot_writer
 from orch_manager.store.tables import State
 from orch_manager.upgrade.schema_migration import read_migrated
+from orch_manager.volumes.backups.records import record_of
 from orch_manager.volumes.backups.restored_state import keep_surviving_volumes, pause_backups, remove_nodes
+from orch_model.backups.repositories import repository_of
 from orch_model.services.modes import is_job, is_standalone, is_stopped, slot_of
 from orch_model.services.revisions import is_stable
+from orch_model.services.rollouts import is_undecided, was_rolled_back
 from orch_proto.backups_pb2 import BackupTarget
 from orch_proto.datastore_pb2 import DatastoreSpec
-from orch_proto.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy
+from orch_proto.objects_pb2 import (
+    NODE_STATE_READY,
+    NODE_STATE_UNKNOWN,
+    ROLLOUT_PHASE_MONITORING,
+    Cluster,
+    Node,
+    Service,
+    Task,
+    VolumeCopy,
+)
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NodeRole
 from orch_proto.types_pb2 import Meta
 from orch_rpc.backups import Backup
@@ -116,6 +129,10 @@ def restore(
         managers = [each for each in state.all(Node) if each.role == NodeRole.NODE_ROLE_MANAGER and each is not node]
         remove_nodes(state, cluster, managers, backup.header.node_id)
         keep_surviving_volumes(state, node.id, survivor.volumes)
+        for other in state.all(Node):
+            # The other workers know only the old managers' addresses, so the new leader must not wait for them.
+            if other is not node and other.status.state == NODE_STATE_READY:
+                other.status.state = NODE_STATE_UNKNOWN
     elif only_node:
         node = _new_node(IdSource().new(), only_node, backup, now_unix_ms)
         remove_nodes(state, cluster, state.all(Node), backup.header.node_id)
@@ -123,7 +140,7 @@ def restore(
         node = state.get(Node, backup.header.node_id) or Node(id=backup.header.node_id)
     for copy in state.all(VolumeCopy):
         copy.is_leased = False  # The original cluster may still renew the lease, or have lifted the fence.
-        if copy.state == STALE:
+        if copy.state == STALE and not (survivor and _may_stay_stale(state, copy, survivor)):
             copy.state = DIVERGED  # The volume may have moved back to this node since the backup.
     surviving_ids = {each.id for each in state.all(Node) if survivor is not None or each is not node}
     _start_in_dependency_order(state, surviving_ids, now_unix_ms)
@@ -149,27 +166,44 @@ def _require_member(cluster: Cluster, survivor: Survivor) -> None:
         raise FailedPrecondition(what, "this node was removed from the cluster before the backup", advice)
 
 
+def _may_stay_stale(state: State, copy: VolumeCopy, survivor: Survivor) -> bool:
+    """Returns whether the survivor confirms that its copy is out of use, and the volume has a backup to replace it.
+
+    As a diverged copy, it would block the restore of that backup. The restore keeps its data under another name.
+    """
+    is_out_of_use = copy.node_id == survivor.node_id and copy.volume not in survivor.volumes
+    return is_out_of_use and record_of(state, repository_of(copy.volume)).HasField("last")
+
+
 def _start_in_dependency_order(state: State, surviving_ids: Collection[str], now_unix_ms: int) -> None:
     """Makes the services that have lost tasks start as after `orch stack start`, which follows `depends_on`.
 
     Their lost tasks are deleted. Otherwise, those would be replaced at once, and would count as dependencies that are
-    up. A service in the middle of a rollout is left to that rollout.
+    up. A rollout that has lost all its tasks waits for its dependencies again. Any other unfinished rollout, such as a
+    paused one or a rollback, is left as it is.
     """
     services = state.all(Service)
     ordered_stacks = {service.stack_id for service in services if service.spec.depends_on}
     for service in services:
-        keeps_running = is_stable(service) and not (is_job(service) or is_standalone(service) or is_stopped(service))
-        if service.stack_id not in ordered_stacks or not keeps_running:
+        if service.stack_id not in ordered_stacks or is_job(service) or is_standalone(service) or is_stopped(service):
             continue
         tasks = state.find(Task, service_id=service.id)
         # A one-shot task that has just completed must not run again.
         live = [task for task in tasks if should_run(task) and task.status.state != COMPLETE]
-        lost_slots = set(map(slot_of, live)) - {slot_of(task) for task in live if task.node_id in surviving_ids}
+        surviving_slots = {slot_of(task) for task in live if task.node_id in surviving_ids}
+        lost_slots = set(map(slot_of, live)) - surviving_slots
+        if not is_stable(service) and (surviving_slots or not _is_rolling_out(service)):
+            continue
         for task in tasks:
             if slot_of(task) in lost_slots:
                 state.remove(Task, task.id)
         if lost_slots:
-            state.put(as_started(state, service, now_unix_ms))
+            state.put(as_started(state, service, now_unix_ms, has_lost_tasks=True))
+
+
+def _is_rolling_out(service: Service) -> bool:
+    is_active = is_undecided(service) or service.rollout.phase == ROLLOUT_PHASE_MONITORING
+    return is_active and not was_rolled_back(service) and not is_paused_or_at_canaries(service)
 
 
 def _new_node(node_id: str, name: str, backup: Backup, now_unix_ms: int) -> Node:

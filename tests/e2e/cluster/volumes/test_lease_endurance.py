@@ -65,6 +65,13 @@ def lease_ages(playground: Playground) -> Iterator[list[float]]:
         thread.join()
 
 
+def restart_orchd(playground: Playground, number: int) -> None:
+    daemon = playground.process("orchd", number)
+    playground.playground("kill", f"node-{number}", "--part", "orchd", "--signal", "TERM")
+    wait_for(lambda: not daemon.is_alive(), "orchd to exit", LIMIT_S)
+    playground.restart_daemon(number)
+
+
 def cause_trouble(playground: Playground, trouble: str) -> None:
     leader = playground.leader()
     log = playground.node_layout(WORKER).log_file
@@ -75,12 +82,9 @@ def cause_trouble(playground: Playground, trouble: str) -> None:
         case "the leader hangs":
             playground.freeze(leader, "manager")
         case "the leader's orchd restarts":
-            playground.playground("kill", f"node-{leader}", "--part", "orchd", "--signal", "TERM")
+            restart_orchd(playground, leader)
         case "the worker's orchd restarts":
-            daemon = playground.process("orchd", WORKER)
-            playground.playground("kill", f"node-{WORKER}", "--part", "orchd", "--signal", "TERM")
-            wait_for(lambda: not daemon.is_alive(), "orchd to exit", LIMIT_S)
-            playground.restart_daemon(WORKER)
+            restart_orchd(playground, WORKER)
         case "the worker's orchd crashes":
             playground.kill("orchd", WORKER)
             playground.restart_daemon(WORKER)
@@ -126,6 +130,6 @@ def test_routine_trouble_causes_no_failover_and_silences_no_task(tmp_path: Path,
             print(f"{trouble}: {max(ages_s[first:], default=0):.1f} s between renewals")
             assert "lease.ended" not in worker.log_file.read_text()
         print(f"longest gap between renewals: {max(ages_s):.1f} s, of a lease of {defaults.LEASE_MS // 1000} s")
-        assert "pool.failed" not in worker.log_file.read_text()
+        assert "disk.failed" not in worker.log_file.read_text()
         assert [each.id for each in playground.running("ledger_db")] == [task.id]
         assert {ack.node for ack in acks} == {WORKER}

@@ -360,6 +360,11 @@ def test_a_node_from_a_backup_is_a_problem_until_it_connects() -> None:
     snapshot = healthy()
     snapshot.nodes["n1"].status.restored = True
     assert [each.summary for each in find_problems(snapshot)] == ["has not connected since the restore"]
+    snapshot = healthy()
+    snapshot.nodes["n1"].status.restored = True
+    snapshot.nodes["n1"].status.state = objects.NODE_STATE_DOWN
+    (problem,) = (each for each in find_problems(snapshot) if each.key == "node/n1")
+    assert (problem.summary, problem.command) == ("has not connected since the restore", "orch cluster token worker")
 
 
 def test_new_limits_end_the_wait_for_the_next_crash() -> None:
@@ -409,11 +414,12 @@ def test_the_signal_is_named(code: int, remark: str) -> None:
 
 
 def test_the_notice_of_a_failover_names_only_a_copy_that_exists() -> None:
-    """The user may have removed the copy, or its node."""
-    event = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW)
+    """The user may have removed the copy, or its node. The copy that another failover has left lacks those writes."""
+    event = ClusterEvent(action=FAILED_OVER, object_name="data", timestamp_unix_ms=NOW, attributes={"node": "n2"})
     snapshot = replace(healthy(), events=[event])
     assert only(snapshot).advice == "This notice ends on its own."
-    snapshot.info.unusable_copies.add(volume="data", node_id="n2", state=types.VOLUME_COPY_STATE_DIVERGED)
+    for node_id in ("n1", "n2"):
+        snapshot.info.unusable_copies.add(volume="data", node_id=node_id, state=types.VOLUME_COPY_STATE_DIVERGED)
     (notice,) = (each for each in find_problems(snapshot) if "failed over" in each.summary)
     assert "in the diverged copy on node-2." in notice.advice
 
