@@ -8,60 +8,38 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-import stat
 import sys
 import tarfile
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import Final
 
-from orch._relative_mounts.shipped_files import READ_FLAGS, TAR_TYPES
+from orch._relative_mounts import local_files
+from orch._relative_mounts.local_files import FileChangedError, path_of
 from orch_proto import defaults
 
 #: A fingerprint covers the content of files up to this size, until it has read `_FINGERPRINT_BYTES` in all.
 _SMALL_FILE_BYTES: Final = defaults.MIB
 _FINGERPRINT_BYTES: Final = 32 * defaults.MIB
-_END_OF_ARCHIVE: Final = bytes(2 * tarfile.BLOCKSIZE)
 
 
-class DirectoryChangedError(Exception):
-    """Raised with the path of a file or directory that has changed while it was archived."""
-
-
-def _walk(directory: str, skipped: str = "") -> Iterator[tuple[str, os.stat_result]]:
-    """Yields the path and status of a directory and of all that it contains, depth first and in a fixed order.
-
-    Sockets, FIFOs, devices and entries with the name `skipped` are left out. Links inside it are not followed.
-    """
-    pending = [os.path.join(directory, ".")]
-    while pending:
-        path = pending.pop()
-        status = os.lstat(path)
-        if stat.S_IFMT(status.st_mode) in TAR_TYPES:
-            yield os.path.normpath(path), status
-        if stat.S_ISDIR(status.st_mode):
-            pending += [os.path.join(path, name) for name in sorted(os.listdir(path), reverse=True) if name != skipped]
-
-
-def _is_missing(directory: str) -> bool:
-    """Returns whether a directory does not exist. Unlike `os.path.exists`, it raises if a parent is unreadable."""
+def _walk(directory: str, skipped: str = "") -> Iterator[tuple[tarfile.TarInfo, os.stat_result]]:
+    """Like `local_files.walk`, but leaves out sockets, pipes and devices, and yields nothing for a missing path."""
     try:
-        os.stat(directory)
+        os.stat(directory)  # Unlike `os.path.exists`, this raises if a parent is unreadable.
     except FileNotFoundError:
-        return True
-    return False
+        return
+    yield from ((entry, status) for entry, status in local_files.walk(directory, skipped) if not entry.isdev())
 
 
 def measure(directory: str) -> int | None:
     """Returns the size of a directory's files in bytes, or None if it is empty or missing. All must be readable."""
-    if _is_missing(directory):
-        return None
     entries = size_bytes = 0
-    for path, status in _walk(directory):
+    for entry, _ in _walk(directory):
         entries += 1
-        if stat.S_ISREG(status.st_mode):
-            size_bytes += status.st_size
-            if not os.access(path, os.R_OK):
-                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+        size_bytes += entry.size
+        path = path_of(directory, entry.name)
+        if entry.isreg() and not os.access(path, os.R_OK):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
     return size_bytes if entries > 1 else None
 
 
@@ -71,91 +49,54 @@ def fingerprint(directory: str) -> str:
     It is the same for every checkout, so it ignores times, owners, modes and ``.git``. It covers the names and sizes of
     all files, but only a limited amount of content, because every deploy takes it.
     """
-    if _is_missing(directory):
-        return ""
     digest = hashlib.sha256()
     has_content = False
     left_bytes = _FINGERPRINT_BYTES
-    for path, status in _walk(directory, skipped=".git"):
-        if stat.S_ISDIR(status.st_mode):
+    for entry, _ in _walk(directory, skipped=".git"):
+        if entry.isdir():
             continue
-        has_content |= status.st_size > 0
-        digest.update(os.fsencode(f"{path.removeprefix(directory)}\0{status.st_size}\0"))
-        if stat.S_ISLNK(status.st_mode):
-            digest.update(os.fsencode(os.readlink(path)))
-        elif status.st_size <= _SMALL_FILE_BYTES and left_bytes > 0:
-            left_bytes -= max(status.st_size, 4096)  # Opening a file costs time too.
-            digest.update(b"".join(_content(path, status.st_size)))
+        has_content |= entry.size > 0 or entry.issym()
+        digest.update(os.fsencode(f"{entry.name}\0{entry.size} {entry.linkname}\0"))
+        if entry.size <= _SMALL_FILE_BYTES and left_bytes > 0:
+            left_bytes -= max(entry.size, 4096)  # Opening a file costs time too.
+            digest.update(b"".join(local_files.content(directory, entry)))
     return digest.hexdigest()[:32] if has_content else ""
 
 
-def archive(directory: str) -> Generator[bytes]:
-    """Yields a tar archive of a directory in chunks, with its owners, modes and links.
-
-    A missing directory gives an empty one that belongs to root, as Docker would create it.
+def archive(directory: str) -> Iterator[bytes]:
+    """Yields a tar archive of a directory, with its owners, modes and links. A missing directory gives an empty one.
 
     Raises:
-        DirectoryChangedError: something has changed, appeared or vanished meanwhile. The archive then lacks its end.
+        FileChangedError: something has changed, appeared or vanished meanwhile. The archive then lacks its end.
     """
-    if _is_missing(directory):
-        root = tarfile.TarInfo(".")
-        root.type, root.mode = tarfile.DIRTYPE, 0o755
-        yield root.tobuf() + _END_OF_ARCHIVE
-        return
-    chunk = bytearray()
+    entries = _entries(directory) if any(_walk(directory)) else [local_files.empty_directory()]
     try:
-        for piece in _entries(directory):
-            chunk += piece
-            if len(chunk) >= defaults.RELAY_CHUNK_BYTES:
-                yield bytes(chunk)
-                chunk.clear()
+        yield from local_files.archive(directory, entries)
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise DirectoryChangedError(error.filename) from error
-    yield bytes(chunk) + _END_OF_ARCHIVE
+        raise FileChangedError(error.filename) from error
 
 
-def _entries(directory: str) -> Iterator[bytes]:
+def _entries(directory: str) -> Iterator[tarfile.TarInfo]:
     archived = hashlib.sha256()
     first_names: dict[tuple[int, int], str] = {}
-    for path, status in _walk(directory):
-        archived.update(_version(path, status))
-        entry = tarfile.TarInfo(os.path.relpath(path, directory).replace(os.sep, "/"))
-        entry.type, entry.mode = TAR_TYPES[stat.S_IFMT(status.st_mode)], stat.S_IMODE(status.st_mode)
-        entry.uid, entry.gid, entry.mtime = status.st_uid, status.st_gid, int(status.st_mtime)
+    for entry, status in _walk(directory):
+        archived.update(_version(entry.name, status))
         if entry.isdir() and sys.platform == "darwin":
             entry.mode |= (entry.mode & 0o044) >> 1  # Docker Desktop lets every user of a container create files.
-        inode = status.st_dev, status.st_ino
-        if entry.issym():
-            entry.linkname = os.readlink(path)
-        elif entry.isreg() and inode in first_names:
-            entry.type, entry.linkname = tarfile.LNKTYPE, first_names[inode]
-        elif entry.isreg():
-            entry.size = status.st_size
-            if status.st_nlink > 1:
-                first_names[inode] = entry.name
-        yield entry.tobuf(tarfile.PAX_FORMAT)
-        if entry.isreg():
-            yield from _content(path, entry.size)
-            yield bytes(-entry.size % tarfile.BLOCKSIZE)
+        if entry.isreg() and status.st_nlink > 1:
+            first_name = first_names.setdefault((status.st_dev, status.st_ino), entry.name)
+            if first_name != entry.name:
+                entry.type, entry.linkname, entry.size = tarfile.LNKTYPE, first_name, 0
+        yield entry
     # A database is only consistent if all its files are from one moment, so the files are checked again at the end.
     present = hashlib.sha256()
-    newest = 0, directory
-    for path, status in _walk(directory):
-        present.update(_version(path, status))
-        newest = max(newest, (status.st_ctime_ns, path))
+    newest = 0, "."
+    for entry, status in _walk(directory):
+        present.update(_version(entry.name, status))
+        newest = max(newest, (status.st_ctime_ns, entry.name))
     if present.digest() != archived.digest():
-        raise DirectoryChangedError(newest[1])
+        raise FileChangedError(path_of(directory, newest[1]))
 
 
-def _version(path: str, status: os.stat_result) -> bytes:
-    return os.fsencode(f"{path}\0{status.st_ino} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}\0")
-
-
-def _content(path: str, size_bytes: int) -> Iterator[bytes]:
-    with open(os.open(path, READ_FLAGS), "rb") as file:
-        while size_bytes:
-            data = file.read(min(size_bytes, defaults.RELAY_CHUNK_BYTES))
-            if not data:
-                raise DirectoryChangedError(path)
-            size_bytes -= len(data)
-            yield data
+def _version(name: str, status: os.stat_result) -> bytes:
+    return os.fsencode(f"{name}\0{status.st_ino} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}\0")

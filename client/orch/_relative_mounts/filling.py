@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Final
@@ -13,6 +13,7 @@ from orch._connection.connection import Connection
 from orch._images.transfer import OnProgress, TransferProgress
 from orch._nodes import Nodes
 from orch._relative_mounts import archive
+from orch._relative_mounts.local_files import FileChangedError, streamed
 from orch._volume_transfers import results
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.volumes.protection import is_on_btrfs, pool_problem
@@ -58,7 +59,7 @@ async def plan_uploads(
         placements: where the leader would run the stack's tasks.
 
     Raises:
-        FailedPrecondition: no node suits the services that mount a volume.
+        FailedPrecondition: no node is eligible for the services that mount a volume.
     """
     nodes = await Nodes(connection).list()
     hostnames = [node.description.hostname for node in nodes]
@@ -99,7 +100,7 @@ def choose_node(
             raise FailedPrecondition(what, f"service {plan.service_name} cannot run: {plan.explanation}", advice)
     # A global service needs no particular node, unless only global services mount the volume.
     tied = [service for service in services if not runs_on_every_node(service)] or services[:1]
-    suitable = [
+    eligible = [
         node
         for node in nodes
         if node.status.state == NODE_STATE_READY
@@ -107,15 +108,16 @@ def choose_node(
         and not (is_on_btrfs(volume) and pool_problem(node))
         and not any(first_violated(constraints_of(service.task), node) for service in tied)
     ]
-    if not suitable:
-        raise FailedPrecondition(what, f"no available node suits all of {', '.join(sorted(names))}", advice)
-    others = {source for service in tied for source in _sources(service)}
+    if not eligible:
+        raise FailedPrecondition(what, f"no available node is eligible for all of {', '.join(sorted(names))}", advice)
+    other_volumes = {source for service in tied for source in _sources(service)}
 
-    def merit(node: Node) -> tuple[int, int]:
-        beside = sum((other, node.id) in located for other in others)
-        return beside, sum((node.description.hostname or node.id) in plan.by_node for plan in plans)
+    def score(node: Node) -> tuple[int, int]:
+        """Prefers the node that has the services' other volumes, and then the node that the leader would choose."""
+        volume_count = sum((other, node.id) in located for other in other_volumes)
+        return volume_count, sum((node.description.hostname or node.id) in plan.by_node for plan in plans)
 
-    return max(suitable, key=merit)
+    return max(eligible, key=score)
 
 
 def runs_on_every_node(service: ServiceSpec) -> bool:
@@ -141,21 +143,16 @@ async def fill(connection: Connection, upload: DirectoryUpload, volume: VolumeSp
     Raises:
         FailedPrecondition: a file cannot be read or has changed, or another deploy has created the volume.
     """
-    chunks = archive.archive(upload.path)
-
-    async def read() -> AsyncIterator[bytes]:
-        while chunk := await asyncio.to_thread(next, chunks, b""):
-            yield chunk
-
     start = VolumeTransfer(kind=VolumeTransfer.KIND_IMPORT, name=upload.volume, target=upload.node)
     start.new_volume.labels.update(volume.annotations.labels)
     start.new_volume.on_btrfs = is_on_btrfs(volume)
     report = on_progress if upload.size_bytes is not None else None
     if report:
         report(TransferProgress(f"Filling volume {upload.volume} on {upload.node} from {upload.path}"))
+    chunks = streamed(archive.archive(upload.path))
     with _reading(upload):
         start.new_volume.labels[FINGERPRINT_LABEL] = await asyncio.to_thread(archive.fingerprint, upload.path)
-        await results(connection, start, f"fill volume {upload.volume}", report, read())
+        await results(connection, start, f"fill volume {upload.volume}", report, chunks)
 
 
 @contextmanager
@@ -165,7 +162,7 @@ def _reading(upload: DirectoryUpload) -> Iterator[None]:
     stop = "stop the programs that write to the directory, for example with `docker compose stop`"
     try:
         yield
-    except (archive.DirectoryChangedError, FileNotFoundError) as error:
+    except (FileChangedError, FileNotFoundError) as error:
         path = error.filename if isinstance(error, OSError) else error
         raise FailedPrecondition(what, f"{path} changed while it was read", f"{stop}, and deploy again") from error
     except OSError as error:

@@ -14,6 +14,7 @@ from orch._images.transfer import OnProgress
 from orch._relative_mounts import archive, filling, shipping
 from orch._relative_mounts.classification import Mounts, classify, mounts_of, volume_key, volume_name, written_path
 from orch._relative_mounts.filling import FINGERPRINT_LABEL, DirectoryUpload
+from orch._relative_mounts.local_files import FileChangedError, is_file
 from orch._services import Services
 from orch._volumes import Volumes
 from orch_compose.loaded_stack import LoadedStack, RelativeMount
@@ -94,7 +95,7 @@ async def replace_relative_mounts(connection: Connection, loaded: LoadedStack) -
     with suppress(NotFound):
         services = await Services(connection).list(stack=loaded.spec.name)
     deployed = mounts_of(service.spec for service in services if not service.pending_delete)
-    files = await asyncio.to_thread(_files, loaded.relative_mounts)
+    files = {mount.path for mount in loaded.relative_mounts if await asyncio.to_thread(is_file, mount.path)}
     has_directories = any(mount.path not in files for mount in loaded.relative_mounts)
     copies = list(filter(_is_used, await Volumes(connection).list())) if has_directories else []
     result = await asyncio.to_thread(_replace, loaded, deployed, files, copies)
@@ -102,10 +103,6 @@ async def replace_relative_mounts(connection: Connection, loaded: LoadedStack) -
     for notice in result.notices:
         connection.on_notice(notice)
     return result
-
-
-def _files(mounts: Iterable[RelativeMount]) -> set[str]:
-    return {mount.path for mount in mounts if os.path.exists(mount.path) and not os.path.isdir(mount.path)}
 
 
 def _is_used(copy: LocalVolume) -> bool:
@@ -117,9 +114,9 @@ def _replace(loaded: LoadedStack, deployed: Mounts, files: set[str], copies: Seq
     spec.CopyFrom(loaded.spec)
     result = Replacement(loaded._replace(spec=spec), copies, differences=_absolute_path_differences(loaded))
     classes = classify(loaded, deployed, files, {copy.name for copy in copies})
-    mounts = mounts_of(spec.services)
+    spec_mounts = mounts_of(spec.services)
     for mount, source in classes.bound.items():
-        mounts[mount.service, mount.target].source = source
+        spec_mounts[mount.service, mount.target].source = source
         # While one service has the bind mount, the others would get it again.
         services = " ".join(sorted({other.service for other in classes.bound} & {name for name, _ in deployed}))
         text = (
@@ -127,12 +124,12 @@ def _replace(loaded: LoadedStack, deployed: Mounts, files: set[str], copies: Seq
             f"To copy it from this machine instead, run `orch service rm {services}` and deploy again."
         )
         result.differences.append((mount.service, text))
-    for directory, users in classes.in_volumes.items():
-        volume = _volume_spec(loaded, directory, users[0])
-        _mount_volume(result, volume, directory, users)
+    for directory, mounts in classes.in_volumes.items():
+        volume = _volume_spec(loaded, directory, mounts[0])
+        _mount_volume(result, volume, directory, mounts)
         is_mounted = any(mount.source == volume.annotations.name for mount in deployed.values())
-        _describe_volume(result, volume, directory, users, is_mounted=is_mounted)
-    shipment = shipping.ship(spec, classes.shipped, loaded.directory)
+        _describe_volume(result, volume, directory, mounts, is_mounted=is_mounted)
+    shipment = shipping.ship(result.stack, classes.shipped)
     result.images = shipment.images
     result.differences += shipment.differences
     result.notices += shipment.warnings
@@ -154,7 +151,7 @@ def _volume_spec(stack: LoadedStack, directory: str, mount: RelativeMount) -> Vo
     return volume
 
 
-def _mount_volume(result: Replacement, volume: VolumeSpec, directory: str, users: Sequence[RelativeMount]) -> None:
+def _mount_volume(result: Replacement, volume: VolumeSpec, directory: str, mounts: Sequence[RelativeMount]) -> None:
     """Replaces the bind mounts of a directory and of its subdirectories by mounts of its volume."""
     spec, name = result.stack.spec, volume.annotations.name
     is_new = all(copy.name != name for copy in result.copies)
@@ -162,24 +159,24 @@ def _mount_volume(result: Replacement, volume: VolumeSpec, directory: str, users
         result.new_volumes[name] = directory
     if volume not in spec.volumes:
         spec.volumes.append(volume)
-    mounts = mounts_of(spec.services)
-    for user in users:
-        mount = mounts[user.service, user.target]
+    spec_mounts = mounts_of(spec.services)
+    for relative in mounts:
+        mount = spec_mounts[relative.service, relative.target]
         may_be_missing = mount.bind.create_host_path or mount.bind.create_on_only_node
         if is_new:
-            shipping.locate(user, result.stack.directory)  # This refuses a link that leads out of the project.
-        if is_new and not may_be_missing and not os.path.lexists(user.path):
+            shipping.locate(result.stack, relative)  # This refuses a link that leads out of the project.
+        if is_new and not may_be_missing and not os.path.lexists(relative.path):
             advice = "create it, or correct the path"
-            raise InvalidArgument(f"{user.mark}: cannot mount {user.path}", "it does not exist", advice)
-        mount.CopyFrom(Mount(type=MOUNT_TYPE_VOLUME, source=name, target=user.target, read_only=user.read_only))
+            raise InvalidArgument(f"{relative.mark}: cannot mount {relative.path}", "it does not exist", advice)
+        mount.CopyFrom(Mount(type=MOUNT_TYPE_VOLUME, source=name, target=mount.target, read_only=mount.read_only))
         mount.volume.no_copy = True  # A bind mount gets nothing from the image either.
         mount.volume.labels.update({NAMESPACE_LABEL: spec.name, DIRECTORY_LABEL: written_path(result.stack, directory)})
-        if user.path != directory:
-            mount.volume.subpath = os.path.relpath(user.path, directory).replace(os.sep, "/")
+        if relative.path != directory:
+            mount.volume.subpath = os.path.relpath(relative.path, directory).replace(os.sep, "/")
 
 
 def _describe_volume(
-    result: Replacement, volume: VolumeSpec, directory: str, users: Sequence[RelativeMount], *, is_mounted: bool
+    result: Replacement, volume: VolumeSpec, directory: str, mounts: Sequence[RelativeMount], *, is_mounted: bool
 ) -> None:
     """Adds the differences and warnings for a directory's volume. `is_mounted` says if deployed services use it."""
     stack, name = result.stack, volume.annotations.name
@@ -188,7 +185,7 @@ def _describe_volume(
     if not is_protected(volume):
         declaration = volume_key(stack, directory) + ': {x-orch: {backup: "@daily"}}'
         text += f" To back it up, add `{declaration}` to the top-level `volumes`."
-    services = {user.service for user in users}
+    services = {each.service for each in mounts}
     for service in stack.spec.services:
         if service.annotations.name in services:
             result.differences.append((service.annotations.name, text))
@@ -198,14 +195,14 @@ def _describe_volume(
     if name in result.new_volumes:
         return
     removal = f"orch service rm {' '.join(sorted(services))}"
-    is_whole = any(user.path == directory for user in users)
+    is_whole = any(each.path == directory for each in mounts)
     if not is_mounted:
         advice = f"to delete that data and copy {path} instead: {removal} && orch volume rm {name}, then deploy again"
         what = f"the data in volume {name} is reused, and {path} is not copied"
         result.notices.append(Notice(what, "the volume already exists", advice, is_warning=True))
     elif is_whole and _is_edited(directory, [copy for copy in result.copies if copy.name == name]):
         advice = "to ship the directory with every deploy, mount it with :ro"
-        if all(user.read_only for user in users):  # Its last writer has been removed.
+        if all(each.read_only for each in mounts):  # Its last writer has been removed.
             advice = f"to ship it instead, run `{removal}` and deploy again"
         what = f"local edits in {path} were not shipped"
         result.notices.append(Notice(what, f"volume {name} is filled only once", advice, is_warning=True))
@@ -214,7 +211,7 @@ def _describe_volume(
 def _is_edited(directory: str, copies: Sequence[LocalVolume]) -> bool:
     """Returns whether a local directory has content that differs from what its volume was filled with."""
     filled_with = {copy.labels[FINGERPRINT_LABEL] for copy in copies if FINGERPRINT_LABEL in copy.labels}
-    with suppress(OSError, archive.DirectoryChangedError):
+    with suppress(OSError, FileChangedError):
         return bool(filled_with) and archive.fingerprint(directory) not in {"", *filled_with}
     return False
 

@@ -10,21 +10,22 @@ import asyncio
 import hashlib
 import os
 import re
-import stat
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
+from tarfile import TarInfo
 from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
 from orch._images.delivery import current_image, deliver
 from orch._images.handle import Images
-from orch._images.transfer import TransferProgress
-from orch._relative_mounts import shipped_files
-from orch._relative_mounts.shipped_files import Entry, NotShippableError
-from orch_compose.loaded_stack import RelativeMount
+from orch._images.transfer import OnProgress, TransferProgress
+from orch._relative_mounts import local_files, shipped_files
+from orch._relative_mounts.classification import written_path
+from orch._relative_mounts.shipped_files import NotShippableError
+from orch_compose.loaded_stack import LoadedStack, RelativeMount
 from orch_model.images.shipped import shipped_subpath
 from orch_model.labels import NAMESPACE_LABEL, SHIPPED_LABEL
 from orch_model.services.container_settings import SECRETS_DIRECTORY
@@ -39,7 +40,7 @@ _IMAGE_PATH_CHARACTERS: Final = 64
 
 
 @dataclass(frozen=True)
-class _Source:
+class Source:
     """The file or directory of a relative mount."""
 
     mount: RelativeMount
@@ -54,8 +55,8 @@ class ShippedImage:
     """An image that holds a shipped file or directory."""
 
     reference: str
-    source: _Source
-    entries: Sequence[Entry]
+    source: Source
+    entries: Sequence[TarInfo]
     digest: str
     #: The path of the content in the image.
     subpath: str
@@ -72,21 +73,19 @@ class Shipment:
     warnings: list[Notice] = field(default_factory=list)
 
 
-def ship(spec: StackSpec, mounts: Sequence[RelativeMount], directory: str) -> Shipment:
-    """Replaces the bind mounts of `mounts` in `spec` with secrets and image mounts. It blocks while it reads the files.
-
-    `directory` is the project directory.
+def ship(stack: LoadedStack, mounts: Sequence[RelativeMount]) -> Shipment:
+    """Replaces the bind mounts of `mounts` in a stack's spec with secrets and image mounts. This call blocks.
 
     Raises:
         InvalidArgument: a source is unreadable, too large, a special file, or a link that leads out of the project.
     """
-    shipment = Shipment()
+    spec, shipment = stack.spec, Shipment()
     containers = {service.annotations.name: service.task.container for service in spec.services}
     # Outer mounts come first, so that `_mount_points` still sees the sources of the mounts inside them.
     for mount in sorted(mounts, key=lambda each: each.target):
         container = containers[mount.service]
         bind = next(each for each in container.mounts if each.target == mount.target)
-        source = locate(mount, directory)
+        source = locate(stack, mount)
         with _explaining_errors(source):
             if not os.path.exists(source.path):
                 shipment.warnings.append(_missing_source_warning(source, bind))
@@ -115,9 +114,7 @@ async def missing_images(connection: Connection, images: Sequence[ShippedImage])
     return [image for image, current in zip(images, found, strict=True) if current is None]
 
 
-async def upload(
-    connection: Connection, images: Sequence[ShippedImage], on_progress: Callable[[TransferProgress], object] | None
-) -> None:
+async def upload(connection: Connection, images: Sequence[ShippedImage], on_progress: OnProgress) -> None:
     """Creates each shipped image on one node, and delivers it to the other ready nodes.
 
     Raises:
@@ -131,46 +128,46 @@ async def upload(
 
 
 async def _archive(image: ShippedImage) -> AsyncIterator[bytes]:
-    chunks = shipped_files.archive(image.source.path, image.entries, image.subpath, image.digest)
+    archive = shipped_files.archive(image.source.path, image.entries, image.subpath, image.digest)
     with _explaining_errors(image.source):
-        while chunk := await asyncio.to_thread(next, chunks, b""):
+        async for chunk in local_files.streamed(archive):
             yield chunk
 
 
-def locate(mount: RelativeMount, directory: str) -> _Source:
+def locate(stack: LoadedStack, mount: RelativeMount) -> Source:
     """Resolves the source of a mount, and refuses a symbolic link that leads out of the project.
 
     Otherwise, a link in a repository could make a deploy upload any file of the user. A path such as ``../shared`` is
     allowed, because it is plain to see in the stack file.
     """
-    name = Path(os.path.relpath(mount.path, directory)).as_posix()
-    if name.partition("/")[0] not in (".", ".."):
-        name = f"./{name}"
-    source = _Source(mount, name, os.path.realpath(mount.path))
-    base = os.path.commonpath([mount.path, os.path.abspath(directory)])
+    source = Source(mount, written_path(stack, mount.path), os.path.realpath(mount.path))
+    base = os.path.commonpath([mount.path, os.path.abspath(stack.directory)])
     has_link = Path(source.path) != Path(os.path.realpath(base), os.path.relpath(mount.path, base))
-    if has_link and not Path(source.path).is_relative_to(os.path.realpath(directory)):
+    if has_link and not Path(source.path).is_relative_to(os.path.realpath(stack.directory)):
         why = f"a symbolic link leads out of the project, to {source.path}"
         raise _error(source, why, "copy it into the project, or write its absolute path on the node")
     return source
 
 
 @contextmanager
-def _explaining_errors(source: _Source) -> Iterator[None]:
+def _explaining_errors(source: Source) -> Iterator[None]:
     try:
         yield
     except NotShippableError as error:
         raise _error(source, *error.args) from error
+    except local_files.FileChangedError as error:
+        advice = "stop the program that writes to it, and deploy again"
+        raise _error(source, "it changed while it was read", advice) from error
     except OSError as error:
         why = f"{error.filename or source.path}: {error.strerror}"
         raise _error(source, why, "make it readable, or write its absolute path on the node") from error
 
 
-def _error(source: _Source, why: str, advice: str) -> InvalidArgument:
+def _error(source: Source, why: str, advice: str) -> InvalidArgument:
     return InvalidArgument(f"cannot ship {source.name}", f"{source.mount.mark}: {why}", advice)
 
 
-def _missing_source_warning(source: _Source, bind: Mount) -> Notice:
+def _missing_source_warning(source: Source, bind: Mount) -> Notice:
     """Returns the warning for a source that does not exist, or raises an error if Compose would not create it."""
     advice = "create it, or correct the path"
     if not bind.bind.create_on_only_node and not bind.bind.create_host_path:
@@ -179,20 +176,20 @@ def _missing_source_warning(source: _Source, bind: Mount) -> Notice:
     return Notice(what, f"{source.mount.service} gets an empty directory at {bind.target}", advice, is_warning=True)
 
 
-def _fits_in_secret(entry: Entry) -> bool:
+def _fits_in_secret(entry: TarInfo) -> bool:
     # Nodes keep secrets below /run, which most distributions mount with noexec.
-    is_plain_file = stat.S_ISREG(entry.mode) and not entry.mode & 0o111
-    return is_plain_file and 0 < entry.size_bytes <= defaults.SECRET_BYTES
+    is_plain_file = entry.isreg() and not entry.mode & 0o111
+    return is_plain_file and 0 < entry.size <= defaults.SECRET_BYTES
 
 
-def _add_secret(spec: StackSpec, container: ContainerSpec, source: _Source, entry: Entry) -> None:
+def _add_secret(spec: StackSpec, container: ContainerSpec, source: Source, entry: TarInfo) -> None:
     """Mounts a file as a secret, and adds that secret to the stack unless another mount has done so."""
     readable = f"{spec.name}_{_slug(source)}"
     # The hash tells apart paths such as a/b and a-b, and names that are cut short.
     suffix = "-" + hashlib.sha256(os.fsencode(spec.name + source.name)).hexdigest()[:_PATH_HASH_DIGITS]
     name = readable[: defaults.SECRET_NAME_LENGTH - len(suffix)] + suffix
     if all(secret.annotations.name != name for secret in spec.secrets):
-        secret = SecretSpec(data=b"".join(shipped_files.content(source.path, entry)))
+        secret = SecretSpec(data=b"".join(local_files.content(source.path, entry)))
         secret.annotations.name = name
         secret.annotations.labels.update({NAMESPACE_LABEL: spec.name, SHIPPED_LABEL: source.name})
         spec.secrets.append(secret)
@@ -200,32 +197,33 @@ def _add_secret(spec: StackSpec, container: ContainerSpec, source: _Source, entr
     container.secrets.add(secret_name=name, file=file)
 
 
-def _image(stack: str, source: _Source, entries: Sequence[Entry], images: list[ShippedImage]) -> ShippedImage:
+def _image(stack: str, source: Source, entries: Sequence[TarInfo], images: list[ShippedImage]) -> ShippedImage:
     """Returns the image with these entries, and adds it to `images` unless another mount has done so."""
-    for image in images:
-        if image.source.path == source.path and image.entries == entries:
-            return image
     digest = shipped_files.digest_of(source.path, entries)
+    for image in images:
+        if image.source.path == source.path and image.digest == digest:
+            return image
     repository = f"{stack.lower()}_shipped-{_slug(source)[:_IMAGE_PATH_CHARACTERS]}".rstrip("-")
     images.append(ShippedImage(f"{repository}:{digest[:_TAG_DIGITS]}", source, entries, digest, shipped_subpath(stack)))
     return images[-1]
 
 
-def _slug(source: _Source) -> str:
+def _slug(source: Source) -> str:
     """Returns a source's path in the characters that the names of both secrets and images may have."""
     return "-".join(re.findall("[a-z0-9]+", source.name.lower())) or "files"
 
 
 def _mount_points(container: ContainerSpec, target: str) -> dict[PurePosixPath, bool]:
-    """Returns the paths below `target` at which a container mounts something else, and whether each is a file."""
-    is_file = {PurePosixPath(mount.target): _is_file(mount) for mount in container.mounts}
+    """Returns the paths below `target` at which a container mounts something else, and whether each is a file.
+
+    For a path on the node, this can only guess from the client's own files.
+    """
+    is_file = {
+        PurePosixPath(mount.target): os.path.isabs(mount.source) and local_files.is_file(mount.source)
+        for mount in container.mounts
+    }
     for secret in container.secrets:
         is_file[PurePosixPath(SECRETS_DIRECTORY, secret.file.path or secret.secret_name)] = True
     for config in container.configs:
         is_file[PurePosixPath("/", config.file.path or config.config_name)] = True
     return {path.relative_to(target): is_file[path] for path in is_file if PurePosixPath(target) in path.parents}
-
-
-def _is_file(mount: Mount) -> bool:
-    """Returns whether a mount is of a file. For a path on the node, this can only guess from the client's own files."""
-    return os.path.isabs(mount.source) and os.path.exists(mount.source) and not os.path.isdir(mount.source)

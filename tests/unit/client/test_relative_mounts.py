@@ -16,6 +16,7 @@ import orch
 from orch._relative_mounts import archive
 from orch._relative_mounts.classification import classify, volume_key, volume_name
 from orch._relative_mounts.filling import choose_node
+from orch._relative_mounts.local_files import FileChangedError
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto.control_pb2 import PlacementPlan
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
@@ -148,9 +149,9 @@ def test_the_archive_keeps_links_and_skips_pipes(data: Path) -> None:
 def test_a_change_during_the_upload_fails_it(data: Path, change: Callable[[Path], object]) -> None:
     """That includes the files that have already been sent."""
     chunks = archive.archive(str(data))
-    next(chunks)
+    next(chunk for chunk in chunks if len(chunk) > 100_000)  # This is the start of the large file.
     change(data)
-    with pytest.raises(archive.DirectoryChangedError):
+    with pytest.raises(FileChangedError):
         list(chunks)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import shutil
@@ -15,6 +16,7 @@ import pytest
 
 import orch
 from orch._relative_mounts import shipped_files
+from orch._relative_mounts.local_files import FileChangedError, streamed
 from orch._relative_mounts.shipping import Shipment, ShippedImage, ship
 from orch_compose.export import export_stack
 from orch_compose.isolated import editable_text, load_isolated
@@ -39,7 +41,7 @@ def shipped(project: Path, *volumes: str) -> tuple[StackSpec, Shipment]:
     lines = [f"  s{at}: {{image: web, pull_policy: always, volumes: [{each}]}}\n" for at, each in enumerate(volumes)]
     (project / "compose.yaml").write_text("services:\n" + "".join(lines))
     loaded = orch.load_stack(project / "compose.yaml", name="shop", environment={})
-    return loaded.spec, ship(loaded.spec, loaded.relative_mounts, loaded.directory)
+    return loaded.spec, ship(loaded, loaded.relative_mounts)
 
 
 def image_of(project: Path, volumes: str = "./conf:/conf:ro") -> ShippedImage:
@@ -150,7 +152,7 @@ def test_a_file_that_changes_is_not_uploaded_under_the_old_name(project: Path, t
     """Otherwise, later deploys of the old content would use the wrong image."""
     image = image_of(project)
     (project / "conf/site").write_text(text)
-    with pytest.raises(shipped_files.NotShippableError, match="changed"):
+    with pytest.raises(FileChangedError):
         members(image)
 
 
@@ -192,3 +194,16 @@ def test_the_web_ui_keeps_shipped_content(project: Path) -> None:
     assert (after.image, after.mounts, after.secrets) == ("web:2", before.mounts, before.secrets)
     with pytest.raises(ComposeError, match="deploy the file with orch deploy"):
         load_isolated("services: {web: {image: web, volumes: [./conf:/c:ro]}}", stored)
+
+
+def test_an_archive_is_sent_in_chunks_that_a_relay_accepts(project: Path) -> None:
+    """Nothing is lost where a chunk ends."""
+    (project / "conf/site").write_bytes(os.urandom(2 * defaults.RELAY_CHUNK_BYTES + 1))
+    image = image_of(project)
+
+    async def read() -> list[bytes]:
+        return [chunk async for chunk in streamed(chunks(image))]
+
+    sent = asyncio.run(read())
+    assert max(map(len, sent)) == defaults.RELAY_CHUNK_BYTES
+    assert b"".join(sent) == b"".join(chunks(image))
