@@ -32,6 +32,7 @@ RECORD_FIELDS: Final = (
     "stable_revision",
     "previous",
     "has_completed",
+    "has_anonymous_volumes",
     "routes_and_ports",
     "certificates",
     "failing_routes",

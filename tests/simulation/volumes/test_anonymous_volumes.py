@@ -12,8 +12,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 import orch
+from orch_manager.objects.checks import has_same_settings
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import LOST, UNUSED
+from orch_manager.store.schema import copy_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
 from orch_proto import control_pb2 as control
@@ -391,3 +393,15 @@ def test_a_pod_returns_to_the_volume_of_a_sidecar_that_starts_later() -> None:
         assert mounted(cluster) == first
 
     simulate(scenario, shop(1, others, image="box"))
+
+
+def test_finding_an_anonymous_volume_is_no_update_of_its_service() -> None:
+    """The leader notes it when the first task starts, which must not fail a user's update as out of date."""
+
+    async def scenario(cluster: Cluster) -> None:
+        before = copy_of(cluster.web)
+        before.has_anonymous_volumes = False
+        assert cluster.web.has_anonymous_volumes
+        assert has_same_settings(before, cluster.web)
+
+    simulate(scenario, shop())
