@@ -25,6 +25,7 @@ from orch_model.services.slot_health import exit_advice
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
 from orch_model.status.standby_problems import failed_disk_advice, failure_under, outage_advice, stranded_standby
+from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -270,6 +271,12 @@ def _waiting_for_data(snapshot: Snapshot, task: Task, volume: str, cause: str) -
             repair = Repair(RepairKind.FAIL_OVER_VOLUME, volume)
             if protection.has_backup:
                 advice += f" For an earlier state, run `orch volume restore {quote(volume)}`."
+    elif down and creator_key(volume):
+        node = snapshot.node_name(down[0])
+        advice = (
+            f"Bring {node} back, and the task starts. An anonymous volume has no backup, so if the node is lost for "
+            f"good, `orch node drain --force {quote(node)}` starts the task elsewhere WITHOUT its data."
+        )
     elif down:
         node = snapshot.node_name(down[0])
         advice = (

@@ -8,6 +8,7 @@ import time
 from typing import Final
 
 from orch_model.enums import enum_word
+from orch_model.volumes.anonymous import creator_key
 from orch_proto.node_pb2 import LocalVolume
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_DIVERGED, VOLUME_COPY_STATE_ORPHANED, VolumeCopyState
 
@@ -78,9 +79,10 @@ def confirm_command(volume: str, node: str) -> str:
 def loss_advice(volume: str, *, has_standby: bool) -> str:
     """Returns advice on how to recover a lost volume: fail over, restore, import, or start empty."""
     failover = f"`orch volume failover {volume}` (from its standby), " if has_standby else ""
+    restore = "" if creator_key(volume) else f"`orch volume restore {volume}` (if it has a backup) or "
     return (
-        f"bring it back with {failover}`orch volume restore {volume}` (if it has a backup) "
-        f"or `orch volume import {volume} FILE`, or start empty with `orch volume rm {volume}`"
+        f"bring it back with {failover}{restore}`orch volume import {volume} FILE`, "
+        f"or start empty with `orch volume rm {volume}`"
     )
 
 

@@ -166,6 +166,7 @@ def test_a_single_replica_waits_for_its_node(way_out: str) -> None:
             await asyncio.sleep(15)
             assert [copy.state for copy in cluster.store.all(VolumeCopy)] == [LOST]
             assert f"orch volume rm {volume}" in live(cluster)[0].status.message
+            assert "orch volume restore" not in live(cluster)[0].status.message
             call = control.CallNodesRequest(node=node_id, call={"volume_remove": {"name": volume}})
             await cluster.manager.control.CallNodes(call, None)
         await asyncio.sleep(120)

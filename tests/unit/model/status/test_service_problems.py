@@ -165,6 +165,16 @@ def test_a_task_without_its_data_is_offered_a_failover_only_with_a_standby(name:
     assert by_key(snapshot)["service/web/volume"].repair == Repair(RepairKind.FAIL_OVER_VOLUME, "data")
 
 
+def test_no_restore_is_offered_for_an_anonymous_volume() -> None:
+    """Such a volume cannot have a backup, so the advice would fail."""
+    snapshot = unplaced(filter="ready", volume=f"anon-{'a' * 25}-0123abcd")
+    snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
+    problem = by_key(snapshot)["service/web/volume"]
+    assert problem.repair is None
+    assert "orch volume restore" not in problem.advice
+    assert "orch node drain --force" in problem.advice
+
+
 def test_an_automatic_rollback_is_reported_for_a_while_or_until_the_next_deploy() -> None:
     """A rollback that the user asked for needs no notice."""
     snapshot = in_stack(healthy())
