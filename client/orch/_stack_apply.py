@@ -1,70 +1,28 @@
-"""Sends a stack to the leader: builds the request, asks the user to confirm new privileges, and retries."""
+"""Sends a stack to the leader: asks the user to confirm new privileges, and retries."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
-from orch._local_logins import local_logins
 from orch._services import APPLY_TIMEOUT_S
 from orch_compose.loaded_stack import LoadedStack
-from orch_model.access.image_scope import tagged_name
-from orch_model.access.privileges import PRIVILEGED
-from orch_model.builds.spec import Build
-from orch_model.images.image_mounts import all_images
-from orch_model.limits import stack_size_problems
 from orch_proto.control_pb2 import (
-    CHANGE_KIND_CREATE,
     ApplyStackRequest,
     ApplyStackResponse,
     Grant,
-    ObjectChange,
 )
-from orch_proto.specs_pb2 import StackSpec
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.errors import (
     FailedPrecondition,
-    InvalidArgument,
     OrchError,
     OutcomeUnknown,
     Unavailable,
     rpc_errors,
 )
-
-_SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
-
-
-async def apply_request(
-    stack: LoadedStack, *, prune: bool, resolve_image: str, registry_auth: bool
-) -> ApplyStackRequest:
-    """Returns the `ApplyStackRequest` that deploys a loaded stack or plans its deploy.
-
-    Raises:
-        InvalidArgument: the stack is too large.
-    """
-    request = ApplyStackRequest(
-        spec=stack.spec,
-        source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
-        prune=prune,
-        inactive_services=stack.inactive_services,
-        may_finish=stack.may_finish,
-        is_manual_change=stack.is_manual_change,
-        resolve_image=resolve_image,
-        request_id=os.urandom(16).hex(),
-    )
-    _prefer_built_images(request.spec, stack.builds)
-    if registry_auth:
-        request.logins.extend(await local_logins(stack.spec.services))
-    # The manager checks this too, but a much larger request would not reach it.
-    for problem in stack_size_problems(request.spec):
-        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
-    return request
 
 
 @contextmanager
@@ -82,44 +40,6 @@ def locating_refusals(stack: LoadedStack) -> Iterator[None]:
 def not_granted(request: ApplyStackRequest) -> FailedPrecondition:
     """Returns the error to raise when the user declines to grant the privileges that a stack needs."""
     return FailedPrecondition(f"cannot deploy stack {request.spec.name}", "its privileges were not granted")
-
-
-def built_references(spec: StackSpec, builds: Sequence[Build]) -> list[str]:
-    """Returns the image references in a stack's services that one of the builds produces, exactly as written there."""
-    built = {tagged_name(name) for build in builds for name in (build.image, *build.tags)}
-    used = {source.image for service in spec.services for source in all_images(service.task.container)}
-    return sorted(image for image in used if "@" not in image and tagged_name(image) in built)
-
-
-def built_services(spec: StackSpec, builds: Sequence[Build], changes: Sequence[ObjectChange]) -> list[str]:
-    """Returns the names of a stack's existing services that use an image which one of the builds produces."""
-    built = set(built_references(spec, builds))
-    services = (change for change in changes if change.kind == OBJECT_KIND_SERVICE)
-    new = {change.name for change in services if change.change == CHANGE_KIND_CREATE}
-    users = (each for each in spec.services if any(used.image in built for used in all_images(each.task.container)))
-    return sorted({service.annotations.name for service in users} - new)
-
-
-def _prefer_built_images(spec: StackSpec, builds: Sequence[Build]) -> None:
-    """Edits a stack so that ``pull_policy: always`` cannot replace a newly built image with the one in a registry."""
-    built = built_references(spec, builds)
-    for service in spec.services:
-        if service.task.container.image in built and service.task.container.pull_policy == "always":
-            service.task.container.pull_policy = "build"
-
-
-async def build_grants(connection: Connection, builds: Sequence[Build]) -> list[Grant]:
-    """Returns a `Grant` for the user to confirm for each build that is allowed to run privileged steps.
-
-    The list is empty for a team member, whose builds may never run such steps.
-    """
-    names = [f"the build of {build.image}" for build in builds if "security.insecure" in build.allow]
-    if names and await connection.team():
-        return []
-    return [
-        Grant(service=name, privilege=PRIVILEGED, is_new=True, is_root_equivalent=True, needs_confirmation=True)
-        for name in names
-    ]
 
 
 def confirm_early(

@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, Literal
 
-from orch._connection.notices import Notice
 from orch._convergence.atomic import POLL_S, atomic_of, follow_atomic
 from orch._convergence.removal import (
     NAMES_AND_PORTS_TIMEOUT_S,
@@ -39,28 +38,22 @@ from orch._deployments import (
 )
 from orch._images.handle import Images
 from orch._images.previous_images import with_previous_images
-from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
+from orch._images.stack_builds import BuildStatus, run_builds
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects
 from orch._relative_mounts.filling import DirectoryUpload
-from orch._relative_mounts.replacement import Replacement, replace_relative_mounts
 from orch._services import APPLY_TIMEOUT_S, Services
 from orch._stack_apply import (
     apply_confirmed,
-    apply_request,
-    build_grants,
-    built_references,
-    built_services,
     confirm_early,
     locating_refusals,
     not_granted,
 )
-from orch._stack_files import load_stack
+from orch._stack_preparation import prepare_deploy
 from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
 from orch_compose.loaded_stack import LoadedStack
 from orch_model.builds.events import BuildEvent
-from orch_model.builds.spec import Build
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
@@ -146,7 +139,7 @@ class Stacks(Objects[Stack]):
                 to grant them. It is called before privileged builds run, and before the services change. Without this
                 callback, an administrator's deploy grants the privileges.
             confirm_uploads: called before the builds with the writable directories, such as ``./data``, whose files are
-                about to fill new volumes, and returns whether to go on. Without this callback, they are copied.
+                about to fill new volumes, and returns whether to continue. Without this callback, they are copied.
             if_release: raise `OutOfDate` unless the stack is at this release. With 0, the stack must not exist.
             atomic_timeout_s: makes the deploy atomic. If it fails, or has not converged after this many seconds, the
                 leader rolls back to the last successful release, even if no client is waiting.
@@ -159,26 +152,27 @@ class Stacks(Objects[Stack]):
             FailedPrecondition: something that the stack needs is missing or in use, or a node or quota forbids it.
         """
         started_at_unix_ms = now_unix_ms()
-        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack, build=build))
-        loaded = replacement.stack
-        request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
-        request.if_release = if_release or 0
-        request.if_absent = if_release == 0
-        request.force = force
-        request.renew_anonymous_volumes = renew_anon_volumes
-        spec = request.spec
-        builds = await plan_builds(self._connection, loaded.builds)
+        request = ApplyStackRequest(
+            prune=prune,
+            resolve_image=resolve_image,
+            renew_anonymous_volumes=renew_anon_volumes,
+            if_release=if_release or 0,
+            if_absent=if_release == 0,
+            force=force,
+        )
+        prepared = await prepare_deploy(self._connection, stack, request, build=build, registry_auth=registry_auth)
+        spec, replacement = request.spec, prepared.replacement
         if confirm is not None:
-            risky = await build_grants(self._connection, [each.build for each in builds])
+            risky = await prepared.build_grants()
             if risky and not confirm(risky):
                 raise not_granted(request)
         uploads = []
-        if replacement.new_volumes:  # A volume is filled only once, so the deploy must be known to be accepted.
+        if replacement.new_volumes:  # A volume is filled only once, so a plan first shows that the deploy is valid.
             await wait_for_names_and_ports(self._connection, spec.services, timeout_s, spec.name)
-            plan = await self._plan_deploy(request, replacement, [each.build for each in builds])
+            plan = await prepared.ask_for_plan()
             confirm = confirm_early(request, plan.grants, confirm)
             uploads = await replacement.confirm_uploads(self._connection, plan, confirm_uploads)
-        builds = await with_previous_images(self._connection, spec.name, builds)
+        builds = await with_previous_images(self._connection, spec.name, prepared.builds)
         await run_builds(self._connection, builds, Images(self._connection).build, on_build)
         await replacement.upload(self._connection, uploads, on_build)
         deadline_s = time.monotonic() + timeout_s
@@ -186,7 +180,7 @@ class Stacks(Objects[Stack]):
             await wait_for_names_and_ports(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
         if atomic_timeout_s is not None:
             request.atomic_timeout_ms = max(1, round(atomic_timeout_s * 1000))
-        with locating_refusals(loaded):
+        with locating_refusals(replacement.stack):
             response = await apply_confirmed(self._connection, request, deadline_s, confirm)
         replacement.explain(response.changes)
         deployment = deployment_of(spec.name, response, started_at_unix_ms)
@@ -312,26 +306,15 @@ class Stacks(Objects[Stack]):
         The arguments and errors are those of `deploy`. A plan builds nothing, so it lists the services that a build may
         change in ``built_services``.
         """
-        replacement = await replace_relative_mounts(self._connection, await self._loaded(stack, build=build))
-        loaded = replacement.stack
-        request = await apply_request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
-        builds = [each.build for each in await plan_builds(self._connection, loaded.builds)]
-        request.renew_anonymous_volumes = renew_anon_volumes
-        plan = await self._plan_deploy(request, replacement, builds)
-        plan.built_services.extend(built_services(request.spec, builds, plan.changes))
-        plan.grants.extend(await build_grants(self._connection, builds))
-        replacement.explain(plan.changes)
+        request = ApplyStackRequest(
+            prune=prune, resolve_image=resolve_image, renew_anonymous_volumes=renew_anon_volumes
+        )
+        prepared = await prepare_deploy(self._connection, stack, request, build=build, registry_auth=registry_auth)
+        plan = await prepared.ask_for_plan()
+        plan.built_services.extend(prepared.built_services(plan.changes))
+        plan.grants.extend(await prepared.build_grants())
+        prepared.replacement.explain(plan.changes)
         return plan
-
-    async def _plan_deploy(
-        self, request: ApplyStackRequest, replacement: Replacement, builds: Sequence[Build]
-    ) -> PlanStackResponse:
-        """Asks the leader for the plan of a deploy whose images have yet to be built and shipped."""
-        shipped = [image.reference for image in replacement.images]
-        preview = ApplyStackRequest(images_to_build=[*built_references(request.spec, builds), *shipped])
-        preview.MergeFrom(request)
-        with locating_refusals(replacement.stack), rpc_errors(f"plan the stack {request.spec.name}"):
-            return await self._connection.control.PlanStack(preview, timeout=APPLY_TIMEOUT_S)
 
     async def wait(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
         """Yields a stack's progress until it has converged or clearly will not. The last value has the `Outcome`.
@@ -591,11 +574,3 @@ class Stacks(Objects[Stack]):
             NotConvergedError: a node that is down may still be running one of the tasks.
         """
         await require_removed(self.follow_removal(removal, timeout_s=timeout_s), f"the stack {removal.name}")
-
-    async def _loaded(self, stack: str | os.PathLike[str] | LoadedStack, *, build: bool) -> LoadedStack:
-        """Loads a stack file if necessary, and leaves out its builds unless `build` is set."""
-        if not isinstance(stack, LoadedStack):
-            stack = await asyncio.to_thread(load_stack, stack)
-            for warning in stack.warnings:
-                self._connection.on_notice(Notice(str(warning)))
-        return stack if build else stack._replace(builds=())

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import orch
-from orch._stack_apply import built_references
+from orch._stack_preparation import built_references
 from support.cli.fake_control import FakeControl, serving
 
 PINNED = {"shop_base": "sha256:1"}
