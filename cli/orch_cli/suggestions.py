@@ -89,7 +89,7 @@ def _compose_advice(words: Sequence[str]) -> str:
     if stack := dict(options).get("--stack"):
         advice = advice.replace("STACK", stack)
     flags = [word for option in options for word in option]
-    flags += [word for word in rest if word in ("-v", "--volumes", "--build")]
+    flags += [word for word in rest if word in ("-v", "--volumes", "--build", "--no-build")]
     for command in ("orch up", "orch down", "orch stack config"):
         if flags and advice.startswith(f"use `{command}"):
             return advice.replace(command, f"{command} {shlex.join(flags)}", 1)

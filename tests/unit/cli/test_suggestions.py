@@ -76,6 +76,7 @@ GUESSES = {
     "set image web web:2": "orch service update --image",
     "scale --replicas=3 web": "orch scale SERVICE=REPLICAS",
     "compose up -d": "orch up",
+    "compose up -d --no-build": "`orch up --no-build`",
     "up -f shop.yml": "-c FILE",
     "stack logs shop": "orch logs --stack",
     "stack restart shop": "orch rollout restart",
