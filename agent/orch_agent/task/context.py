@@ -35,5 +35,5 @@ class TaskContext:
     freezes: FreezeGate = field(default_factory=FreezeGate)
     pods: PodLinks = field(default_factory=PodLinks)
     #: For each anonymous volume that a task has mounted, an event that is set when the task has ended.
-    volume_users: WeakValueDictionary[str, asyncio.Event] = field(default_factory=WeakValueDictionary)
+    anonymous_volume_claims: WeakValueDictionary[str, asyncio.Event] = field(default_factory=WeakValueDictionary)
     device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

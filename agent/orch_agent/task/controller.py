@@ -31,6 +31,7 @@ from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.context import TaskContext
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.device_hooks import DeviceHooks
+from orch_agent.task.finished_jobs import is_one_shot, runs_to_completion
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.health_monitor import HealthMonitor
 from orch_agent.task.hooks import run_hooks
@@ -247,7 +248,7 @@ class TaskController:
         self.is_cleaned_up = True
 
     async def _run_life_cycle(self) -> None:
-        if _must_not_repeat(self.task) and self.task.id in self._context.finished_jobs:
+        if runs_to_completion(self.task) and self.task.id in self._context.finished_jobs:
             self._finish(types.TASK_STATE_COMPLETE, "finished before the node restarted")
             return
         if self._existing is None:
@@ -332,9 +333,10 @@ class TaskController:
         # A file copy may have the writable layer mounted, and mounting the layer twice would corrupt it.
         while container_key(self.task) in self._context.open_layers and not self._should_stop():
             await run_unless(self._context.open_layers.wait(container_key(self.task)), self._wait_for_stop_request())
-        # The leader waits for the replica's old task only for a limited time.
-        for ended in list(filter(None, map(self._context.volume_users.get, self._kept_volumes()))):
-            await run_unless(ended.wait(), self._wait_for_stop_request())
+        # Two tasks must never share an anonymous volume, and the leader waits for the old task only for a limited time.
+        for volume in self._kept_volumes():
+            if old_task_ended := self._context.anonymous_volume_claims.get(volume):
+                await run_unless(old_task_ended.wait(), self._wait_for_stop_request())
         if self._should_stop():
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped before it was started")
             return False
@@ -354,7 +356,7 @@ class TaskController:
 
     def _claim_anonymous_volumes(self) -> None:
         """Makes the replica's next task on this node wait until this task has ended."""
-        self._context.volume_users.update(dict.fromkeys(self._kept_volumes(), self.output_closed))
+        self._context.anonymous_volume_claims.update(dict.fromkeys(self._kept_volumes(), self.output_closed))
 
     def _report_anonymous_volumes(self) -> None:
         """Reports the anonymous volumes of a task that was prepared before its replica began to keep them."""
@@ -564,7 +566,7 @@ class TaskController:
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped because its main service is down")
         elif failure := exit_failure(exit_status):
             self._fail(self._kill_reason or failure)
-        elif self._was_terminated and _may_finish(self.task):  # `docker stop` has ended it, so its work is not done.
+        elif self._was_terminated and is_one_shot(self.task):  # `docker stop` has ended it, so its work is not done.
             self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
         else:
             self._finish(types.TASK_STATE_COMPLETE, "finished", OOM_NOTICE if exit_status.oom_killed else "")
@@ -593,21 +595,10 @@ class TaskController:
         self.is_cleaned_up = True
 
     async def _delete_container(self) -> None:
-        if _must_not_repeat(self.task) and self.status.state == types.TASK_STATE_COMPLETE:
+        if runs_to_completion(self.task) and self.status.state == types.TASK_STATE_COMPLETE:
             await asyncio.to_thread(self._context.finished_jobs.add, self.task.id)
         while not self._is_written:
             # Until the status is saved, the container is the only record of how the task ended, so keep the container.
             await asyncio.sleep(RECORD_RETRY_S)
             self._is_written = self._context.records.try_write_status(self.task.id, self.status)
         await delete_container(self._context.runtime, self.task)
-
-
-def _must_not_repeat(task: objects.Task) -> bool:
-    """Returns whether a task is done once it has completed, although it would run again if a reboot lost that fact."""
-    return _may_finish(task) or task.HasField("job_iteration")
-
-
-def _may_finish(task: objects.Task) -> bool:
-    """Returns whether a task belongs to a service that is restarted unless it exits with code 0."""
-    is_service = not is_standalone(task) and not task.HasField("job_iteration")
-    return is_service and task.spec.restart.condition == types.RESTART_CONDITION_ON_FAILURE

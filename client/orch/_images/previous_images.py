@@ -36,7 +36,7 @@ async def with_previous_images(
         asyncio.gather(*(current_image(connection, each.build.image) for each in builds)),
     )
     owners = {service.team for service in services if service.team}
-    is_foreign = bool(owners) and await connection.team() not in owners
+    is_other_teams = bool(owners) and await connection.team() not in owners
     containers = [service.spec.task.container for service in services]
     result = []
     for each, current in zip(builds, tagged, strict=True):
@@ -44,7 +44,7 @@ async def with_previous_images(
         image_ids += _deployed_ids(each.build, containers)
         # A team can load an image that claims any layer for a step. An administrator's later steps must not run that
         # layer's programs with secrets, cache mounts or privileges.
-        if not services or (is_foreign and await _has_sensitive_steps(each.build)):
+        if not services or (is_other_teams and await _has_sensitive_steps(each.build)):
             image_ids = []
         result.append(replace(each, build=replace(each.build, previous_images=[*dict.fromkeys(image_ids)])))
     return result

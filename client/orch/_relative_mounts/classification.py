@@ -80,14 +80,15 @@ def classify(stack: LoadedStack, deployed: Mounts, files: Collection[str], volum
         new = [path for path in reversed(lineage) if path in writable]
         return [*existing, *new, mount.path][0]
 
-    # When the last writer is removed, the readers keep its data. But adding `:ro` asks for the directory to be shipped.
-    read: set[str] = set()
-    written: set[str] = set()
+    # When the last service that writes to a directory is removed, the services that read it keep the volume. But a user
+    # who adds `:ro` to a writable mount wants the directory to be shipped.
+    was_read_only: set[str] = set()
+    was_writable: set[str] = set()
     for mount in directories:
         earlier = deployed.get((mount.service, mount.target))
         if earlier is not None and earlier.source == volume_name(stack, root_of(mount)):
-            (read if earlier.read_only else written).add(mount.path)
-    shared = writable | {path for path in read if written.isdisjoint(_lineage(path))}
+            (was_read_only if earlier.read_only else was_writable).add(mount.path)
+    needs_volume = writable | {path for path in was_read_only if was_writable.isdisjoint(_lineage(path))}
 
     result = Classification()
     for mount in stack.relative_mounts:
@@ -101,7 +102,7 @@ def classify(stack: LoadedStack, deployed: Mounts, files: Collection[str], volum
             result.shipped.append(mount)
         elif bound_parent and not has_volume:
             result.bound[mount] = os.path.join(bound[bound_parent], os.path.relpath(mount.path, bound_parent))
-        elif shared.intersection(_lineage(mount.path)):
+        elif needs_volume.intersection(_lineage(mount.path)):
             result.in_volumes.setdefault(root, []).append(mount)
         else:
             result.shipped.append(mount)

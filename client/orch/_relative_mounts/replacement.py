@@ -33,7 +33,7 @@ from orch_proto.types_pb2 import (
     VOLUME_COPY_STATE_UNUSED,
     Mount,
 )
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 
 @dataclass
@@ -91,9 +91,7 @@ async def replace_relative_mounts(connection: Connection, loaded: LoadedStack) -
     """
     if not loaded.relative_mounts:
         return Replacement(loaded, differences=_absolute_path_differences(loaded))
-    services = []
-    with suppress(NotFound):
-        services = await Services(connection).list(stack=loaded.spec.name)
+    services = await Services(connection).list(stack=loaded.spec.name)
     deployed = mounts_of(service.spec for service in services if not service.pending_delete)
     files = {mount.path for mount in loaded.relative_mounts if await asyncio.to_thread(is_file, mount.path)}
     has_directories = any(mount.path not in files for mount in loaded.relative_mounts)

@@ -125,8 +125,9 @@ def _blaming_dependency(
     """Attributes an application's errors to a dependency that is down or still starting, if the service has one."""
     route = _worst(service)
     found = unavailable_dependency(snapshot, service)
-    if found is None or route.cause not in IN_APPLICATION or problem.cause != _cause(route):
-        return problem  # The last case means that a more specific cause is known.
+    has_specific_cause = route.cause not in IN_APPLICATION or problem.cause != _cause(route)
+    if found is None or has_specific_cause:
+        return problem
     dependency, reason = found
     caused_by = problem.caused_by or outage_key(snapshot, dependency, problem.key, others)
     return with_dependency_named(replace(problem, caused_by=caused_by), dependency, reason)

@@ -5,22 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager.stacks.update_defaults import ImageVolumes
-from orch_manager.state.volumes.anonymous import service_copies, start_keeping
+from orch_manager.state.volumes.anonymous import keeps_anonymous_volumes, service_copies, start_keeping
 from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.services.modes import JOB_MODES
 from orch_model.services.update_defaults import as_written
 from orch_model.volumes.anonymous import covered_paths, mount_path
 from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import UPDATE_ORDER_START_FIRST
-
-
-def keeps_anonymous_volumes(spec: ServiceSpec) -> bool:
-    """Returns whether a service of a stack file keeps its anonymous volumes, as all but jobs and containers do."""
-    return spec.mode.WhichOneof("mode") not in JOB_MODES and not spec.task.HasField("standalone")
 
 
 def keep_from_now_on(transaction: Transaction, stack: StackSpec) -> None:

@@ -33,7 +33,6 @@ from orch_manager.stacks.anonymous_volumes import (
     anonymous_paths,
     anonymous_volume_warnings,
     compose_difference,
-    keeps_anonymous_volumes,
 )
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
@@ -52,7 +51,7 @@ from orch_manager.stacks.volume_warnings import two_writers
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
-from orch_manager.state.volumes.anonymous import as_given_up, service_copies
+from orch_manager.state.volumes.anonymous import as_given_up, keeps_anonymous_volumes, service_copies
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState

@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import partial
 
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.stacks.anonymous_volumes import keeps_anonymous_volumes
 from orch_manager.stacks.images import Pin, in_batches, read_config_on_nodes, resolve_in_registry
 from orch_manager.stacks.update_defaults import ImageVolumes, needed_services, outgoing_containers, takes_traffic
+from orch_manager.state.volumes.anonymous import keeps_anonymous_volumes
 from orch_manager.store.tables import StoreReader
 from orch_model.services.exclusive_resources import written_mounts
 from orch_model.services.pods import sidecar_target

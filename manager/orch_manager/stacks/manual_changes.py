@@ -47,7 +47,7 @@ def record_write(stack: Stack, old: ServiceSpec, new: ServiceSpec | None, author
 
 
 def record_scaling(transaction: Transaction, before: Iterable[Service], author: str, now_ms: int) -> None:
-    """Records that a transaction has scaled services, which were `before` until then. Scaling creates no release."""
+    """Records the scaling of services, which creates no release. `before` has the services as they were earlier."""
     for old in before:
         stored, new = transaction.get(Stack, old.stack_id), transaction.get(Service, old.id)
         if stored is None or new is None:

@@ -181,7 +181,7 @@ def make_harness(
     record: TaskRecord | None = None,
     pods: PodLinks | None = None,
     freezes: FreezeGate | None = None,
-    volume_users: WeakValueDictionary[str, asyncio.Event] | None = None,
+    claims: WeakValueDictionary[str, asyncio.Event] | None = None,
 ) -> TaskHarness:
     runtime = runtime or ScriptedRuntime()
     remembered = remembered or TaskDependencies()
@@ -198,7 +198,7 @@ def make_harness(
         report=lambda _task_id, status: reported.append(status),
         pods=PodLinks() if pods is None else pods,
         freezes=freezes or FreezeGate(),
-        volume_users=WeakValueDictionary() if volume_users is None else volume_users,
+        anonymous_volume_claims=WeakValueDictionary() if claims is None else claims,
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))
     if recorded is not None:

@@ -15,10 +15,15 @@ from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import constraints_of, first_violated
-from orch_model.services.modes import is_global, slot_of
+from orch_model.services.modes import JOB_MODES, is_global, slot_of
 from orch_model.volumes.anonymous import anonymous_name, covered_paths, kept_volumes
 from orch_proto.objects_pb2 import Node, Service, Stack, Task, VolumeCopy
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ServiceSpec
+
+
+def keeps_anonymous_volumes(spec: ServiceSpec) -> bool:
+    """Returns whether a service of a stack file keeps its anonymous volumes, as all but jobs and containers do."""
+    return spec.mode.WhichOneof("mode") not in JOB_MODES and not spec.task.HasField("standalone")
 
 
 def service_copies(reader: StoreReader, service_name: str) -> list[VolumeCopy]:
@@ -40,9 +45,9 @@ def is_replaceable(service: Service) -> bool:
 
 
 def with_replica_volumes(reader: StoreReader, task: Task) -> Task:
-    """Returns a task that has no node yet with the anonymous volumes that it takes over from its replica.
+    """Gives an unassigned task the anonymous volumes that it takes over from its replica.
 
-    The result is `task` itself if it already has them.
+    Returns an edited copy, or `task` itself if it already has these volumes.
     """
     needed = (copy for copy in replica_copies(reader, task) if _is_needed(reader, task, copy))
     names = {copy.anonymous_path: copy.volume for copy in needed}
@@ -79,7 +84,7 @@ def note_reported(task: Task) -> None:
 
 
 def record_new(transaction: Transaction, task: Task) -> None:
-    """Records the anonymous volumes that a task has created as its replica's. They replace any that it left behind."""
+    """Makes a task's replica the owner of the task's new anonymous volumes, and gives up those on its old node."""
     service = transaction.get(Service, task.service_id)
     if service is None or not task.keeps_anonymous_volumes or not task_states.should_run(task):
         return
@@ -120,9 +125,9 @@ def as_given_up(reader: StoreReader, copy: VolumeCopy) -> VolumeCopy:
 
 
 def give_up_unmounted(transaction: Transaction, main: Service) -> None:
-    """Stages giving up the anonymous volumes of a pod at the paths where its tasks no longer have one.
+    """Gives up the anonymous volumes of a pod that its tasks no longer mount. The writes are staged.
 
-    This waits for the end of an update, so that the rollback of a failed update finds the data again.
+    Call it only when an update has completed, so that the rollback of a failed update finds the data again.
     """
     has_volumes = False
     for service in pod_services(transaction, main):

@@ -460,8 +460,8 @@ def test_a_task_waits_for_the_task_that_has_its_anonymous_volume(tmp_path: Path)
     """It does so even if the leader has told it to start."""
 
     async def scenario() -> None:
-        users: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
-        old, new = (make_harness(tmp_path / name, volume_users=users) for name in ("old", "new"))
+        claims: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
+        old, new = (make_harness(tmp_path / name, claims=claims) for name in ("old", "new"))
         runs = []
         for harness, state in ((old, types.TASK_STATE_RUNNING), (new, types.TASK_STATE_READY)):
             harness.controller.task.anonymous_volumes["/data"] = "anon-1"
