@@ -134,7 +134,7 @@ class Stacks(Objects[Stack]):
                 nodes.
             timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
                 most 30 s), in seconds. Builds have no timeout, and their duration does not count.
-            on_build: called with the progress of builds, as in `Images.build_and_deliver`.
+            on_build: called with the progress of builds, deliveries and uploads.
             confirm: called with any new root-equivalent privileges that the stack needs on a node, and returns whether
                 to grant them. It is called before privileged builds run, and before the services change. Without this
                 callback, an administrator's deploy grants the privileges.

@@ -221,10 +221,12 @@ def _absolute_path_differences(stack: LoadedStack) -> list[tuple[str, str]]:
     differences = []
     for (service, target), mount in mounts_of(stack.spec.services).items():
         if mount.type == MOUNT_TYPE_BIND and (service, target) not in relative and f"{mount.source}/".startswith(local):
-            text = (
-                f"{mount.source} is a bind mount, so the node must have that path. "
-                f"To ship it from this machine, write {written_path(stack, mount.source)}, "
-                f"and if the service is deployed, run `orch service rm {service}` first."
-            )
+            text = f"{mount.source} is a bind mount, so the node must have that path."
+            path = written_path(stack, mount.source)
+            if not path.startswith(".."):
+                text += (
+                    f" To ship it from this machine, write {path}, "
+                    f"and if the service is deployed, run `orch service rm {service}` first."
+                )
             differences.append((service, text))
     return differences

@@ -16,7 +16,7 @@ from orch_manager.scheduling.quotas import QuotaLedger
 from orch_manager.state import task_states
 from orch_manager.state.containers import has_claims
 from orch_manager.state.reconcile_errors import attempt, replay
-from orch_manager.state.volumes.anonymous import with_replica_volumes
+from orch_manager.state.volumes.anonymous import reboot_deadline_ms, with_replica_volumes
 from orch_manager.state.volumes.copies import expected_volumes, has_mounts
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -56,7 +56,7 @@ def _is_about_to_need_devices(reader: StoreReader, task: Task) -> bool:
 
 def _with_current_volumes(transaction: Transaction, task: Task) -> Task:
     """Updates the anonymous volumes of a pending task, because its replica may have lost some since its creation."""
-    current = with_replica_volumes(transaction, task)
+    current = with_replica_volumes(transaction, task, transaction.now_unix_ms)
     if current is not task:
         transaction.stage(current)
     return current
@@ -80,6 +80,8 @@ class Scheduler:
         #: The unplaced tasks that may get a node when another task ends.
         self._crowded_out: dict[str, None] = {}
         self._now_ms = 0
+        #: When the unplaced tasks stop waiting for the next node that is rebooting.
+        self._retry_at_ms: int | None = None
 
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the resource usage of every node."""
@@ -164,8 +166,19 @@ class Scheduler:
         return bool(self._pending)
 
     def step(self, transaction: Transaction) -> int | None:
-        """Places as many queued tasks as fit into the transaction."""
+        """Places queued tasks, and returns when to retry those that may be waiting for a node to reboot."""
         self._now_ms = transaction.now_unix_ms
+        if self._retry_at_ms is not None and self._retry_at_ms <= self._now_ms:
+            self._retry()
+        self._place_queued(transaction)
+        self._retry_at_ms = None
+        if self._unplaced:
+            deadlines = (reboot_deadline_ms(info.node) for info in self._nodes.infos.values())
+            self._retry_at_ms = min((each for each in deadlines if each > self._now_ms), default=None)
+        return self._retry_at_ms
+
+    def _place_queued(self, transaction: Transaction) -> None:
+        """Places as many queued tasks as fit into the transaction."""
         chosen: list[Task] = []
         before: dict[str, bytes | None] = {}
         added = added_bytes = 0
@@ -184,7 +197,7 @@ class Scheduler:
                     added += 1
                     added_bytes += task.ByteSize()
         if not chosen:
-            return None
+            return
         self._nodes.volumes.read_policies_from(transaction)
         started = time.perf_counter()
         alone, in_pods = split_pods(transaction, chosen)
@@ -198,7 +211,6 @@ class Scheduler:
             attempt(placement.task, self._apply, transaction, placement)
         self._skip_identical(outcome, before)
         self._on_round(time.perf_counter() - started, outcome.filtered)
-        return None
 
     def _skip_identical(self, outcome: PlacementResult, before: dict[str, bytes | None]) -> None:
         """Takes queued tasks out of the queue if an identical task has just been retried with the same result.

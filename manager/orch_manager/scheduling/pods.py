@@ -183,7 +183,7 @@ def _placeholder_task(reader: StoreReader, sidecar: Service, members: Mapping[st
         return None
     service = sidecar if revision is sidecar else without_new_revision(sidecar)
     task = task_states.new_task(service, slot_of(target), task_id=sidecar.id, now_ms=now_ms)
-    return with_replica_volumes(reader, task)
+    return with_replica_volumes(reader, task, now_ms)
 
 
 def _join(task: Task, pod: Sequence[Task], nodes: NodeSet, now_ms: int) -> Placement:

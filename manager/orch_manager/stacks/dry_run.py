@@ -54,7 +54,7 @@ def _new_task(reader: StoreReader, service: Service, slot: Slot, now_ms: int) ->
     for attachment in task.spec.networks:
         if network := reader.get(Network, attachment.target):
             task.networks.add(network_id=network.id, needs=features.required_features(network.spec))
-    return with_replica_volumes(reader, task)
+    return with_replica_volumes(reader, task, now_ms)
 
 
 def _at_pace_of_pod(reader: StoreReader, service: Service) -> Service:

@@ -169,6 +169,13 @@ PROXY_STOP_DELAY_MS: Final = _group.add(
 SHUTDOWN_REPLACEMENT_MS: Final = _group.add(
     "time that a stopping node waits for replacements", 60_000, "ms", "limit", "a reboot must not hang on a bad task"
 )
+REBOOT_WAIT_MS: Final = _group.add(
+    "time that one of several replicas waits for its anonymous volumes after a shutdown",
+    300_000,
+    "ms",
+    "default",
+    "most servers reboot within this time, and the other replicas serve meanwhile",
+)
 DISCONNECT_GRACE_MS: Final = _group.add(
     "x-orch.disconnect_grace", 0, "ms", "default", "as in Swarm: replaced when the node is DOWN"
 )

@@ -19,7 +19,8 @@ from orch_manager.store.schema import copy_of
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
 from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Task, VolumeCopy
+from orch_proto import defaults
+from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, NodeDescription, Task, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.errors import FailedPrecondition
@@ -197,6 +198,29 @@ def test_a_replaceable_replica_leaves_a_lost_node(keys: dict[str, Any]) -> None:
         assert f"without its data in /data, which stays on {node_id}" in warning
 
     simulate(scenario, shop(**keys))
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_one_of_several_replicas_waits_for_a_reboot(*, returns: bool) -> None:
+    """A node that has announced its shutdown counts as lost only if it stays away for longer than a reboot takes."""
+
+    async def scenario(cluster: Cluster) -> None:
+        before = mounted(cluster)
+        node_id, _ = before["shop_web", 1]
+        agent = next(agent for agent in cluster.agents if agent.node_id == node_id)
+        registry = cluster.manager.registry
+        description = NodeDescription(stop_reason=NODE_STOP_REASON_SHUTDOWN)
+        description.MergeFrom(agent.description)
+        await registry.describe(registry.sessions[node_id], description)
+        await asyncio.sleep(15)
+        await disconnect(cluster, node_id)
+        agent.connected = returns
+        await asyncio.sleep(defaults.REBOOT_WAIT_MS / 1000)
+        after = mounted(cluster)
+        assert after.keys() == before.keys()
+        assert (after == before) == returns
+
+    simulate(scenario, shop(deploy={"replicas": 3}))
 
 
 def test_scaling_down_keeps_volumes_but_blocks_no_drain() -> None:

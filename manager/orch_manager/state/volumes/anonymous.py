@@ -6,6 +6,7 @@ A replica owns a volume while a `VolumeCopy` has its `anonymous_path`. Giving th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 
 from orch_manager.state import task_states
@@ -17,7 +18,8 @@ from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import JOB_MODES, is_global, slot_of
 from orch_model.volumes.anonymous import anonymous_name, covered_paths, kept_volumes
-from orch_proto.objects_pb2 import Node, Service, Stack, Task, VolumeCopy
+from orch_proto import defaults
+from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, Node, Service, Stack, Task, VolumeCopy
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ServiceSpec
 
 
@@ -44,12 +46,13 @@ def is_replaceable(service: Service) -> bool:
     return has_several or service.spec.task.placement.ignore_volume_location
 
 
-def with_replica_volumes(reader: StoreReader, task: Task) -> Task:
+def with_replica_volumes(reader: StoreReader, task: Task, now_ms: float = math.inf) -> Task:
     """Gives an unassigned task the anonymous volumes that it takes over from its replica.
 
-    Returns an edited copy, or `task` itself if it already has these volumes.
+    Returns an edited copy, or `task` itself if it already has these volumes. Whoever places the task passes
+    `now_ms`, so that the task can wait for a node that is rebooting.
     """
-    needed = (copy for copy in replica_copies(reader, task) if _is_needed(reader, task, copy))
+    needed = (copy for copy in replica_copies(reader, task) if _is_needed(reader, task, copy, now_ms))
     names = {copy.anonymous_path: copy.volume for copy in needed}
     if names == dict(task.anonymous_volumes):
         return task
@@ -59,7 +62,14 @@ def with_replica_volumes(reader: StoreReader, task: Task) -> Task:
     return edited
 
 
-def _is_needed(reader: StoreReader, task: Task, copy: VolumeCopy) -> bool:
+def reboot_deadline_ms(node: Node) -> int:
+    """Returns the Unix time until which a node that is down after a shutdown is expected back, or 0 for other nodes."""
+    if task_states.node_is_up(node) or node.description.stop_reason != NODE_STOP_REASON_SHUTDOWN:
+        return 0
+    return node.status.since_unix_ms + defaults.REBOOT_WAIT_MS
+
+
+def _is_needed(reader: StoreReader, task: Task, copy: VolumeCopy, now_ms: float) -> bool:
     """Returns whether a new task must mount one of its replica's anonymous volumes, and so must run on that node."""
     if copy.state not in (CURRENT, LOST) or copy.anonymous_path in covered_paths(task.spec.container):
         return False
@@ -67,9 +77,11 @@ def _is_needed(reader: StoreReader, task: Task, copy: VolumeCopy) -> bool:
     if service is None or not task.slot or not is_replaceable(service) or copy.HasField("lock"):
         return True
     node = reader.get(Node, copy.node_id)
-    if node is None or not task_states.node_is_up(node) or node.spec.availability == NODE_AVAILABILITY_DRAIN:
+    if node is None or node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return False
-    return not (task.spec.placement.ignore_volume_location and first_violated(constraints_of(task.spec), node))
+    if task.spec.placement.ignore_volume_location:
+        return task_states.node_is_up(node) and not first_violated(constraints_of(task.spec), node)
+    return task_states.node_is_up(node) or now_ms < reboot_deadline_ms(node)
 
 
 def note_reported(task: Task) -> None:
