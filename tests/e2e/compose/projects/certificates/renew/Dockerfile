@@ -1,0 +1,3 @@
+FROM alpine/openssl:3
+COPY renew.sh /
+ENTRYPOINT ["/renew.sh"]

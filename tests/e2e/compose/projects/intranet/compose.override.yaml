@@ -1,0 +1,4 @@
+services:
+  wiki:
+    environment:
+      BANNER: test system

@@ -1,0 +1,5 @@
+groups:
+  - name: queue
+    rules:
+      - alert: QueueIsLong
+        expr: queue_length > 100

@@ -1,0 +1,2 @@
+CREATE TABLE runs (what text);
+INSERT INTO runs VALUES ('initdb');
