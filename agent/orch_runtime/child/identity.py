@@ -126,7 +126,7 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
     if account is not None:
         home = account[_HOME] or "/"
     if not user_name:
-        return uid, gid, groups, home
+        return uid, gid, list(dict.fromkeys([gid, *groups])), home
     if account is not None:
         uid, gid = _number(account[_ID]), _number(account[_PRIMARY_GID])
     elif number >= 0:

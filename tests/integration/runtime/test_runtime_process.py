@@ -153,6 +153,11 @@ def test_users(node: RuntimeNode, client: RuntimeClient, user: str, identity: st
     assert int(lines[2].split()[1], 16) == 0
 
 
+def test_the_default_user_is_a_member_of_its_group(node: RuntimeNode, client: RuntimeClient) -> None:
+    """As in Docker, root's primary group is also a supplementary group."""
+    assert node.run_to_completion(client, node.plan(["id"]))[1] == "uid=0(root) gid=0(root) groups=0(root)\n"
+
+
 def test_unknown_user(node: RuntimeNode, client: RuntimeClient) -> None:
     """An unknown user name produces a clear error."""
     with pytest.raises(StartFailed, match="'nobody-here' is not in the container's /etc/passwd"):
