@@ -53,7 +53,11 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
 
 def compose_difference_lines(changes: Iterable[ObjectChange]) -> list[str]:
     """Lists the ways in which the services of these changes behave differently than under Docker Compose."""
-    lines = [f"  {change.name}: {text}" for change in changes for text in change.compose_differences]
+    services: dict[str, list[str]] = {}
+    for change in changes:
+        for text in change.compose_differences:
+            services.setdefault(text, []).append(change.name)
+    lines = [f"  {', '.join(names)}: {text}" for text, names in services.items()]
     return ["Differences from Docker Compose:", *lines] if lines else []
 
 

@@ -158,7 +158,7 @@ class DeploymentPlanner:
             changes = [(write.spec, write.current) for write in writes]
             self._result.grants += describe_grants(self._reader, changes, self._parts.new_networks)
         self._deploy_services(writes)
-        note_exit_differences(self._result, writes, self._request.may_finish)
+        note_exit_differences(self._result, writes, self._request)
         self._handle_undeclared()
         check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
         self._write_stack()

@@ -24,6 +24,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.releases.migrations import awaited_migration_tasks
 from orch_manager.scheduling.data_safety.writes import data_warnings
 from orch_manager.stacks.anonymous_volumes import keep_from_now_on
+from orch_manager.stacks.compose_differences import note_cluster_differences
 from orch_manager.stacks.deploy import DeploymentPlanner
 from orch_manager.stacks.dry_run import DryRun
 from orch_manager.stacks.image_volumes import images_to_read, read_image_volumes
@@ -57,7 +58,7 @@ from orch_proto.control_pb2 import (
     SetStackStoppedRequest,
     SetStackStoppedResponse,
 )
-from orch_proto.objects_pb2 import Service, Stack, StackRelease
+from orch_proto.objects_pb2 import Node, Service, Stack, StackRelease
 from orch_proto.types_pb2 import TASK_STATE_SHUTDOWN, ObjectKind
 from orch_rpc.audit import record_refusal
 from orch_rpc.audit_wording import AuditAction
@@ -171,6 +172,8 @@ class StackApi:
     ) -> PlanStackResponse:
         state, request = masked(self._store, request) if read_only else (self._store, request)
         deployment = self._compute(state, request, facts, restored)
+        if restored is None:
+            note_cluster_differences(deployment.changes, request.spec, len(state.all(Node)))
         return PlanStackResponse(
             changes=deployment.changes,
             placements=self._dry_run(state, deployment),
