@@ -8,7 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tests/scripts/groups.sh
 
-usual_parts=(unit simulation fuzz node gateway web docs cluster releases routes volumes hosts outages load etcd versions faults arm64)
+usual_parts=(unit simulation fuzz node gateway web docs compose cluster releases routes volumes hosts outages load etcd versions faults arm64)
 all_parts=("${usual_parts[@]}" soak guest)
 
 cluster=tests/e2e/cluster
@@ -36,6 +36,9 @@ run_part() {
     docs)
       fetch_image_packages debian
       root_group docs tests/e2e/docs --tier long --dist worksteal ;;
+    compose)
+      group "dockerd and runc" tests/scripts/install-firewalls.sh
+      root_group compose tests/e2e/compose --tier long ;;
     cluster)
       if command -v micromamba >/dev/null; then fetch_image_packages; fi
       root_group cluster tests/e2e/cluster "${in_other_parts[@]/#/--ignore=}" --tier long ;;

@@ -1,4 +1,4 @@
-"""The two places where a project runs: Docker Compose on a dockerd, and orch on a playground. Both have the same methods."""
+"""Runs a project under Docker Compose on a dockerd, or under orch on a playground. Both have the same methods."""
 
 from __future__ import annotations
 
@@ -38,10 +38,23 @@ class Server(NamedTuple):
     network_namespace: Path
 
 
-def run(*command: str | Path, env: dict[str, str], cwd: Path | None = None, stdin: bytes = b"", statuses: tuple[int, ...] = (0,)) -> str:
+def run(
+    *command: str | Path,
+    env: dict[str, str],
+    cwd: Path | None = None,
+    stdin: bytes = b"",
+    statuses: tuple[int, ...] = (0,),
+) -> str:
     """Runs a command that must exit with one of `statuses`, and returns all its output."""
     result = subprocess.run(
-        command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=env, cwd=cwd, timeout=LIMIT_S, check=False
+        command,
+        input=stdin,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        env=env,
+        cwd=cwd,
+        timeout=LIMIT_S,
+        check=False,
     )
     output = result.stdout.decode()
     assert result.returncode in statuses, f"{' '.join(map(str, command))[-300:]}:\n{output}"
@@ -76,13 +89,16 @@ class Compose:
         cable = f"""
             ip link add {self._name} up type veth peer name eth0 netns {self._daemon.pid}
             ip address add {self._subnet}.1/24 dev {self._name}
-            nsenter --target {self._daemon.pid} --net sh -ec 'ip address add {self._subnet}.2/24 dev eth0; ip link set eth0 up'
+            nsenter --target {self._daemon.pid} --net ip address add {self._subnet}.2/24 dev eth0
+            nsenter --target {self._daemon.pid} --net ip link set eth0 up
         """
         run("sh", "-ec", cable, env=self._env)
 
     def _answers(self) -> bool:
         assert self._daemon.poll() is None, (self._folder / "dockerd.log").read_text()[-2000:]
-        return subprocess.run([self._client, "version"], env=self._env, capture_output=True, check=False).returncode == 0
+        return (
+            subprocess.run([self._client, "version"], env=self._env, capture_output=True, check=False).returncode == 0
+        )
 
     def shut_down(self) -> None:
         """Stops dockerd as systemd would. The containers cannot outlive its PID namespace."""

@@ -90,7 +90,11 @@ IMAGES = {
         files=(f"{_POSTGRES}/bin/psql", *(f"/usr/lib/python3.*/{pattern}" for pattern in _PYTHON_FILES)),
     ),
     "haproxy:2": Image(
-        {"Cmd": ["haproxy", "-W", "-f", "/usr/local/etc/haproxy/haproxy.cfg"], "StopSignal": "SIGUSR1", "User": "haproxy"},
+        {
+            "Cmd": ["haproxy", "-W", "-f", "/usr/local/etc/haproxy/haproxy.cfg"],
+            "StopSignal": "SIGUSR1",
+            "User": "haproxy",
+        },
         {"haproxy": "haproxy"},
     ),
     "prom/prometheus:v2": Image(

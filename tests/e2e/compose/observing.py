@@ -95,7 +95,9 @@ def play(host: Compose | Orch, name: str, folder: Path) -> Record:
 
 
 def _check_out(name: str, folder: Path, modes: dict[str, str]) -> Path:
-    project = shutil.copytree(PROJECTS / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    project = shutil.copytree(
+        PROJECTS / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
+    )
     for path in (project, *project.rglob("*")):
         os.lchown(path, _OWNER, _OWNER)
         path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)

@@ -18,3 +18,16 @@ services:
       # Replicas that shared a volume would see each other's file.
       users of the volume: mkdir -p /sessions/.$STEP; touch /sessions/.$STEP/$(hostname); ls /sessions/.$STEP | wc -l
   maintenance: {}
+
+differences:
+  - in: "haproxy.1: addresses of web"
+    orch: ^1$
+    plan: "balancer_web: .*one virtual IP"
+  # Under Compose, HAProxy keeps its old configuration until the restart.
+  - in: "haproxy.1: started"
+    steps: [edit a mounted file]
+    plan: balancer_shipped-haproxy.*restarts tasks
+  - in: GET 8080/weather
+    orch: stormy
+    steps: [edit a mounted file, edit the source]
+    plan: balancer_shipped-haproxy.*restarts tasks

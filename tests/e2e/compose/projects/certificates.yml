@@ -20,3 +20,18 @@ services:
   renew:
     commands:
       subject: openssl x509 -noout -subject -in /etc/letsencrypt/live/example.com/cert.pem
+
+differences:
+  # Under Compose, nginx keeps its old configuration until the restart.
+  - in: "nginx.1: started"
+    steps: [edit a mounted file]
+    plan: certificates_shipped-nginx.*restarts tasks
+  - in: GET 8080/
+    orch: Please
+    steps: [edit a mounted file, edit the source]
+    plan: certificates_shipped-nginx.*restarts tasks
+  # Compose runs a finished service in every `up`.
+  - in: "nginx.1: runs of announce"
+    orch: ^1$
+    steps: [change a variable, edit a mounted file, edit the source, restart, reboot, remove a service]
+    plan: "certificates_announce: .*runs it again only if it has changed"

@@ -21,3 +21,9 @@ services:
     commands:
       uploads: ls uploads
       packages: ls vendor
+
+differences:
+  - in: "GET 8000/templates/|web.1: content of /app/templates/index.html"
+    orch: Hello, world
+    steps: [edit a mounted file, edit the source, restart, reboot, remove a service]
+    plan: "development_web.*: .* is filled only once"

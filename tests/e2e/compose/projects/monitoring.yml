@@ -23,3 +23,13 @@ services:
     commands:
       can write: touch /tmp/new 2>/dev/null && echo yes || echo no
   legacy: {}
+
+differences:
+  # Under Compose, Prometheus keeps its old rules until the restart.
+  - in: "prometheus.1: started"
+    steps: [edit a mounted file]
+    plan: monitoring_shipped-prometheus-rules.*restarts tasks
+  - in: "prometheus.1: rules"
+    orch: QueueIsFull
+    steps: [edit a mounted file, edit the source]
+    plan: monitoring_shipped-prometheus-rules.*restarts tasks

@@ -25,3 +25,22 @@ services:
     commands:
       data directory: stat -c '%u:%g %a' /data
       index: redis-cli SORT index ALPHA
+
+differences:
+  # Under Compose, nginx keeps its old configuration until the restart.
+  - in: "proxy.1: started"
+    steps: [edit a mounted file]
+    plan: notes_nginx-conf.*restarts tasks
+  - in: GET 8080/robots.txt
+    orch: /private
+    steps: [edit a mounted file, edit the source]
+    plan: notes_nginx-conf.*restarts tasks
+  # Compose runs the set-up service in every `up`.
+  - in: "db.1: runs of setup"
+    orch: ^2$
+    steps: [edit a mounted file]
+    plan: "notes_setup: .*runs it again only if it has changed"
+  - in: "db.1: runs of setup"
+    orch: ^3$
+    steps: [edit the source, restart, reboot, remove a service]
+    plan: "notes_setup: .*runs it again only if it has changed"

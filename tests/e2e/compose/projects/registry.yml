@@ -23,3 +23,13 @@ services:
   backup:
     commands:
       backup: tar -tf /backups/registry.tar | grep README
+
+differences:
+  # Under Compose, the registry keeps its old configuration until the restart.
+  - in: "registry.1: started"
+    steps: [edit a mounted file]
+    plan: registry_config-yml.*restarts tasks
+  - in: "registry.1: header"
+    orch: delivery
+    steps: [edit a mounted file, edit the source]
+    plan: registry_config-yml.*restarts tasks

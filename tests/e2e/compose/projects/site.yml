@@ -19,3 +19,17 @@ services:
   preview:
     commands:
       page: wget -qO- 127.0.0.1
+
+differences:
+  - in: "web.1: can write the template"
+    orch: "no"
+    plan: "site_web: ./site.conf.template is mounted read-only"
+  - in: "web.1: started"
+    steps: [edit a mounted file]
+    plan: site_shipped-public.*restarts tasks
+  - in: "web.1: files outside volumes"
+    steps: [restart, reboot, remove a service]
+    plan: "site_web: .*files outside volumes are lost"
+  - in: GET 8080/address
+    orch: CLIENT
+    plan: "site_web: .*hides the client's address"

@@ -21,7 +21,7 @@ services:
     image: busybox:1
     stdin_open: true
     tty: true
-    stop_signal: SIGHUP
+    stop_grace_period: 1s
     working_dir: /src
     volumes:
       - .:/src
