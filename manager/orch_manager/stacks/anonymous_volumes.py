@@ -37,8 +37,13 @@ def anonymous_paths(reader: StoreReader, spec: ServiceSpec, images: ImageVolumes
     return sorted(set(map(mount_path, paths)) - covered_paths(container))
 
 
-def compose_difference(paths: list[str]) -> str:
+def compose_difference(spec: ServiceSpec, paths: list[str]) -> str:
     """Returns what a plan says about a service that has anonymous volumes at these paths."""
+    if spec.mode.replicated.replicas > 1:
+        return (
+            f"The data in {', '.join(paths)} is in anonymous volumes, which have no backup. A replica whose node is "
+            "down, even for a reboot, starts on another node without its data. Mount a named volume there to keep it."
+        )
     return (
         f"The data in {', '.join(paths)} is in an anonymous volume, which ties each replica to one node and has no "
         "backup. Mount a named volume there to back the data up, or a tmpfs if it need not be kept."

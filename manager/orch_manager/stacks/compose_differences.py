@@ -63,7 +63,8 @@ def _container_names_in_use(stack: StackSpec) -> dict[str, dict[str, str]]:
     Returns:
         The replica's number by the container name, for each service key.
     """
-    texts = [item.data.decode(errors="replace") for item in (*stack.secrets, *stack.configs)]
+    contents = [secret.data for secret in stack.secrets] + [config.data for config in stack.configs]
+    texts = [content.decode(errors="replace") for content in contents]
     aliases = set()
     for service in stack.services:
         texts += [*service.task.container.env, *service.task.container.args]

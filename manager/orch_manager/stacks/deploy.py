@@ -204,7 +204,7 @@ class DeploymentPlanner:
     def _describe_anonymous_volumes(self, spec: ServiceSpec) -> None:
         paths = anonymous_paths(self._reader, spec, self._image_volumes)
         if paths:
-            self._result.changes[-1].compose_differences.append(compose_difference(paths))
+            self._result.changes[-1].compose_differences.append(compose_difference(spec, paths))
         self._result.warnings += anonymous_volume_warnings(self._reader, spec, paths)
 
     def _wait_for_migrations(self) -> None:

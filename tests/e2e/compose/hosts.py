@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +12,9 @@ import pytest
 
 from orch_playground import power
 from orch_playground.cleanup import remove_cgroups
+from orch_playground.layout import NodeLayout
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_RUNNING
 from support.cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from support.docker.clients import CACHE, installed_client
 
@@ -184,13 +186,17 @@ class Orch:
         self._on_laptop(project, "service", "restart", *(f"{project.name}_{service}" for service in services))
 
     def reboot(self) -> None:
-        """Shuts both nodes down in an orderly way and at the same time, and starts them again."""
+        """Shuts the worker down, lets the manager take over what it can, shuts that down too, and starts both."""
         playground = self._playground
-        with ThreadPoolExecutor() as threads:
-            names = [node.hostname for node in playground.nodes]
-            list(threads.map(lambda name: playground.playground("kill", name, "--signal", "TERM"), names))
-        wait_for(lambda: not power.processes_of(playground.nodes), "the nodes to shut down", LIMIT_S)
+        manager, worker = playground.nodes
+        self._shut_down(worker)
+        wait_for(lambda: not any(map(_is_starting, playground.tasks())), "the worker's tasks to move", LIMIT_S)
+        self._shut_down(manager)
         playground.recover(LIMIT_S)
+
+    def _shut_down(self, node: NodeLayout) -> None:
+        self._playground.playground("kill", node.hostname, "--signal", "TERM")
+        wait_for(lambda: not power.processes_of([node]), f"{node.hostname} to shut down", LIMIT_S)
 
     def down(self, project: Path) -> None:
         if self._playground.services():
@@ -204,3 +210,7 @@ class Orch:
 
     def shell(self, container: str, script: str) -> str:
         return run(ORCH, "exec", container, "sh", "-ec", script, env=self._env)
+
+
+def _is_starting(task: Task) -> bool:
+    return task.desired_state == TASK_STATE_RUNNING and TASK_STATE_ASSIGNED <= task.status.state < TASK_STATE_RUNNING
