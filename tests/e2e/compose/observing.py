@@ -147,6 +147,8 @@ def _observe(host: Compose | Orch, project: Path, scenario: dict[str, Any], step
             key, _, value = observation.partition("\t")
             # A container's default hostname is its ID.
             seen[f"{name}: {key}"] = re.sub(r"^[0-9a-f]{12}$", "ID", value)
+        # The start time alone is not unique, because orch forks the processes of several tasks in advance.
+        seen[f"{name}: process"] += f" in {containers[name]}"
     for port in scenario["ports"]:
         outside = {_is_open(server.address, port) for server in host.servers()}
         inside = {in_network_namespace(each.network_namespace, _is_open, "127.0.0.1", port) for each in host.servers()}
