@@ -57,7 +57,8 @@ def test_only_a_changed_build_restarts(trio: Playground, project: Path, tmp_path
 
     (project / "page").write_text("two")
     plan = trio.orch("plan", str(project / "stack.yml"), ok=False)
-    assert (plan.status, plan.stdout) == (1, "? service mill_web: restarts if its build produces a new image\n")
+    changes = plan.stdout.partition("Differences from Docker Compose")[0]
+    assert (plan.status, changes) == (1, "? service mill_web: restarts if its build produces a new image\n")
     (checkout / "stack.yml").write_text(STACK + "    environment: [NEW=1]\n")
     assert "NEW" in trio.orch("plan", str(checkout / "stack.yml"), ok=False).stdout
     assert "COPY page" in deploy().stderr
