@@ -13,7 +13,8 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader, cluster_of
 from orch_model.access.teams import ADMINISTRATORS, TeamsByName, default_network_name, name_owner, team_with_name
 from orch_model.labels import NAMESPACE_LABEL
-from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_model.volumes.anonymous import creator_key
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume, VolumeCopy
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, Team, VolumeSpec
 
 #: The objects that a team can own.
@@ -53,11 +54,23 @@ def owner_by_name(reader: StoreReader, kind: Kind, name: str) -> str:
     """
     if found := reader.find(kind, name=name):
         return owner_of(found[0])
+    if kind is Volume and creator_key(name):
+        return _anonymous_volume_owner(reader, name)
     team = team_with_name(all_teams(reader), name)
     # A team always owns its default network, even if the administrators have kept the stack that has the team's name.
     if team is not None and kind is Network and name == default_network_name(team.name):
         return team.name
     return name_owner(all_teams(reader), name)
+
+
+def _anonymous_volume_owner(reader: StoreReader, name: str) -> str:
+    """Returns the owner of the service that keeps an anonymous volume, or else of the stack that has given it up."""
+    copies = reader.find(VolumeCopy, volume=name)
+    keepers = (entry.service_name for copy in copies if copy.anonymous_path for entry in copy.replicas)
+    if service := next(keepers, ""):
+        return owner_by_name(reader, Service, service)
+    stack = next((copy.left_by.stack for copy in copies if copy.left_by.stack), "")
+    return owner_by_name(reader, Stack, stack) if stack else name_owner(all_teams(reader), name)
 
 
 def owner_of_new(reader: StoreReader, kind: Kind, spec: Any) -> str:

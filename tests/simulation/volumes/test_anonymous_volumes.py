@@ -12,10 +12,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 import orch
+from orch_manager.authorization.scope import TeamScope
 from orch_manager.objects.checks import has_same_settings
 from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import LOST, UNUSED
 from orch_manager.store.schema import copy_of
+from orch_manager.volumes.operations.planning import check_access
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
 from orch_proto import control_pb2 as control
@@ -23,7 +25,8 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, NodeDescription, Task, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
-from orch_rpc.errors import FailedPrecondition
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import FailedPrecondition, PermissionDenied
 from support.simulation.backup_harness import willing_nodes
 from support.simulation.node_harness import DOWN_S
 from support.simulation.operation_harness import transfer_outputs
@@ -428,5 +431,31 @@ def test_finding_an_anonymous_volume_is_no_update_of_its_service() -> None:
         before.has_anonymous_volumes = False
         assert cluster.web.has_anonymous_volumes
         assert has_same_settings(before, cluster.web)
+
+    simulate(scenario, shop())
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_only_the_team_of_the_stack_may_export_a_volume(*, is_given_up: bool) -> None:
+    """A deploy that mounts a named volume in its place advises the member to export it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.set_team("shop")
+        await cluster.set_team("blog")
+        _, volume = mounted(cluster)["shop_web", 1]
+        if is_given_up:
+            await cluster.deploy(shop(volumes=["data:/data"]))
+            await asyncio.sleep(60)
+            assert not owned(cluster)
+
+        def export_as(team: str) -> None:
+            caller = Caller(CallerKind.USER, "ci", user_role=UserRole.DEPLOY, team=team)
+            request = control.TransferVolumeRequest(start=Transfer(kind=Transfer.KIND_EXPORT, name=volume))
+            TeamScope(cluster.store)(caller, "Control/TransferVolume", request)
+            check_access(cluster.store, caller, Transfer.KIND_EXPORT, [volume])
+
+        export_as("shop")
+        with pytest.raises(PermissionDenied):
+            export_as("blog")
 
     simulate(scenario, shop())
