@@ -39,7 +39,7 @@ from orch_model.status.route_problems import route_problems
 from orch_model.status.service_problems import service_problems
 from orch_model.status.service_wording import RECONCILE_ERROR_ADVICE
 from orch_model.status.snapshot import Snapshot
-from orch_model.status.standby_problems import failure_under, standby_problems, stranded_standby
+from orch_model.status.standby_problems import failure_under, standby_problems, stranded_standby, volume_repair
 from orch_model.status.unsuitable_networks import unsuitable_network_problems
 from orch_model.status.upgrade_problems import upgrade_problems
 from orch_model.status.user_problems import user_problems
@@ -464,7 +464,7 @@ def _lost_volume(snapshot: Snapshot, copy: VolumeCopy, stack: str | None) -> Clu
         f"its data was on {copy.node_name}, which was removed from the cluster",
         f"{effect} until you {loss_advice(quote(copy.volume), has_standby=has_standby)}.",
         "orch volume ls",
-        repair=Repair(RepairKind.FAIL_OVER_VOLUME if has_standby else RepairKind.RESTORE_VOLUME, copy.volume),
+        repair=volume_repair(copy.volume, has_standby=has_standby),
         since_unix_ms=copy.meta.updated_at_unix_ms,
         stack=stack or "",
     )

@@ -24,7 +24,13 @@ from orch_model.services.rollouts import was_rolled_back
 from orch_model.services.slot_health import exit_advice
 from orch_model.status.problem import Repair, RepairKind, Severity, duration
 from orch_model.status.snapshot import Snapshot
-from orch_model.status.standby_problems import failed_disk_advice, failure_under, outage_advice, stranded_standby
+from orch_model.status.standby_problems import (
+    failed_disk_advice,
+    failure_under,
+    outage_advice,
+    stranded_standby,
+    volume_repair,
+)
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.copies import loss_advice
 from orch_proto import defaults
@@ -243,7 +249,7 @@ def unplaced(snapshot: Snapshot, task: Task, caused_by: str) -> Finding:
     if any(each.filter == "lost" for each in refusals):
         has_standby = stranded_standby(snapshot, volumes[0]) is not None
         advice = f"It starts when you {loss_advice(quote(volumes[0]), has_standby=has_standby)}."
-        repair = Repair(RepairKind.FAIL_OVER_VOLUME if has_standby else RepairKind.RESTORE_VOLUME, volumes[0])
+        repair = volume_repair(volumes[0], has_standby=has_standby)
         finding = Finding("volume", "is waiting for its data", cause, advice, repair=repair)
         lost = (copy for copy in snapshot.info.unusable_copies if copy.node_id in refusals[0].node_ids)
         caused_by = next((f"volume/{copy.id}" for copy in lost if copy.volume == volumes[0]), "")

@@ -11,8 +11,9 @@ from shlex import quote
 from typing import NamedTuple
 
 from orch_model.nodes import disk_failure
-from orch_model.status.problem import ClusterProblem, Severity, duration, sentence
+from orch_model.status.problem import ClusterProblem, Repair, RepairKind, Severity, duration, sentence
 from orch_model.status.snapshot import Snapshot
+from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.copies import confirm_command, unconfirmed_reason
 from orch_proto.control_pb2 import VolumeProtection
 from orch_proto.objects_pb2 import VolumeCopy
@@ -36,6 +37,13 @@ def stranded_standby(snapshot: Snapshot, volume: str) -> VolumeProtection | None
     """Returns the protection record of an unreachable or lost volume if it has a standby, or else None."""
     found = (each for each in snapshot.info.troubled_volumes if each.copy.volume == volume)
     return next((each for each in found if each.copy.standby.snapshot_id), None)
+
+
+def volume_repair(volume: str, *, has_standby: bool) -> Repair | None:
+    """Returns the repair for an unreachable or lost volume. An anonymous volume has no backup to restore."""
+    if has_standby:
+        return Repair(RepairKind.FAIL_OVER_VOLUME, volume)
+    return None if creator_key(volume) else Repair(RepairKind.RESTORE_VOLUME, volume)
 
 
 class OutageAdvice(NamedTuple):

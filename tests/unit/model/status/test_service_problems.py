@@ -165,14 +165,20 @@ def test_a_task_without_its_data_is_offered_a_failover_only_with_a_standby(name:
     assert by_key(snapshot)["service/web/volume"].repair == Repair(RepairKind.FAIL_OVER_VOLUME, "data")
 
 
-def test_no_restore_is_offered_for_an_anonymous_volume() -> None:
-    """Such a volume cannot have a backup, so the advice would fail."""
-    snapshot = unplaced(filter="ready", volume=f"anon-{'a' * 25}-0123abcd")
+@pytest.mark.parametrize(("name", "way_out"), [("ready", "orch node drain --force"), ("lost", "orch volume rm")])
+def test_no_restore_is_offered_for_an_anonymous_volume(name: str, way_out: str) -> None:
+    """It cannot have a backup."""
+    volume = f"anon-{'a' * 25}-0c0f02b3"
+    snapshot = unplaced(filter=name, volume=volume)
     snapshot.nodes["n2"].status.state = objects.NODE_STATE_DOWN
-    problem = by_key(snapshot)["service/web/volume"]
-    assert problem.repair is None
-    assert "orch volume restore" not in problem.advice
-    assert "orch node drain --force" in problem.advice
+    if name == "lost":
+        state = types.VOLUME_COPY_STATE_LOST
+        snapshot.info.unusable_copies.add(id=f"n2/{volume}", volume=volume, node_id="n2", state=state)
+    problems = by_key(snapshot)
+    assert way_out in problems["service/web/volume"].advice
+    for problem in problems.values():
+        assert "restore" not in problem.advice
+        assert problem.repair != Repair(RepairKind.RESTORE_VOLUME, volume)
 
 
 def test_an_automatic_rollback_is_reported_for_a_while_or_until_the_next_deploy() -> None:
