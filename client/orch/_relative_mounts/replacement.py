@@ -119,7 +119,7 @@ def _replace(loaded: LoadedStack, deployed: Mounts, files: set[str], copies: Seq
         services = " ".join(sorted({other.service for other in classes.bound} & {name for name, _ in deployed}))
         text = (
             f"{written_path(loaded, mount.path)} stays a bind mount of {source} on the node, as it was deployed. "
-            f"To copy it from this machine instead, run `orch service rm {services}` and deploy again."
+            f"To copy it from this machine instead, without the node's files, {_recreation_advice(services)}."
         )
         result.differences.append((mount.service, text))
     for directory, mounts in classes.in_volumes.items():
@@ -192,18 +192,24 @@ def _describe_volume(
                 result.differences.append((service.annotations.name, apart))
     if name in result.new_volumes:
         return
-    removal = f"orch service rm {' '.join(sorted(services))}"
+    names = " ".join(sorted(services))
     is_whole = any(each.path == directory for each in mounts)
     if not is_mounted:
-        advice = f"to delete that data and copy {path} instead: {removal} && orch volume rm {name}, then deploy again"
+        removal = f"orch service rm {names} && orch volume rm {name}"
+        advice = f"to delete that data and copy {path} instead: {removal}, then deploy again"
         what = f"the data in volume {name} is reused, and {path} is not copied"
         result.notices.append(Notice(what, "the volume already exists", advice, is_warning=True))
     elif is_whole and _is_edited(directory, [copy for copy in result.copies if copy.name == name]):
         advice = "to ship the directory with every deploy, mount it with :ro"
         if all(each.read_only for each in mounts):  # Its last writer has been removed.
-            advice = f"to ship it instead, run `{removal}` and deploy again"
+            advice = f"to ship it instead, {_recreation_advice(names)}"
         what = f"local edits in {path} were not shipped"
         result.notices.append(Notice(what, f"volume {name} is filled only once", advice, is_warning=True))
+
+
+def _recreation_advice(services: str) -> str:
+    """Returns advice on how to create some services anew, so that their mounts are classified afresh."""
+    return f"run `orch service rm {services}` and deploy again; any anonymous volumes then start empty"
 
 
 def _is_edited(directory: str, copies: Sequence[LocalVolume]) -> bool:
@@ -226,7 +232,7 @@ def _absolute_path_differences(stack: LoadedStack) -> list[tuple[str, str]]:
             if not path.startswith(".."):
                 text += (
                     f" To ship it from this machine, write {path}, "
-                    f"and if the service is deployed, run `orch service rm {service}` first."
+                    f"and if the service is deployed, {_recreation_advice(service)}."
                 )
             differences.append((service, text))
     return differences

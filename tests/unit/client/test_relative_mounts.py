@@ -17,6 +17,7 @@ from orch._relative_mounts import archive
 from orch._relative_mounts.classification import classify, volume_key, volume_name
 from orch._relative_mounts.filling import choose_node
 from orch._relative_mounts.local_files import FileChangedError
+from orch._relative_mounts.replacement import _replace
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto.control_pb2 import PlacementPlan
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
@@ -182,3 +183,14 @@ def test_the_fingerprint_is_the_same_in_a_fresh_checkout(data: Path, tmp_path: P
     checkout.mkdir()
     (checkout / ".gitkeep").touch()
     assert not archive.fingerprint(str(checkout))
+
+
+def test_advice_to_remove_a_service_says_what_data_it_leaves_behind(tmp_path: Path) -> None:
+    """A database may mount ./init.sql, and have its data in its image's VOLUME."""
+    stack = load(tmp_path, "./data", f"{tmp_path}/conf")
+    deployed = {("shop_s0", "/m"): Mount(type=MOUNT_TYPE_BIND, source="/srv/shop/data")}
+    differences = dict(_replace(stack, deployed, set(), []).differences)
+    for service in ("shop_s0", "shop_s1"):
+        assert f"`orch service rm {service}`" in differences[service]
+        assert "anonymous volumes then start empty" in differences[service]
+    assert "without the node's files" in differences["shop_s0"]
