@@ -17,6 +17,7 @@ from typing import Final
 from orch_manager.admission import validation
 from orch_manager.admission.permissions import TeamPermissions
 from orch_manager.admission.volume_policies import write_policy_labels
+from orch_manager.authorization.ownership import is_name_visible
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
@@ -113,7 +114,7 @@ class VolumeCalls:
             FailedPrecondition: the volume is being restored.
         """
         name = call.volume_remove.name
-        if not name or current_call().caller.team or self._store.find(Node, hostname=node):
+        if not name or not is_name_visible(self._store, Volume, name) or self._store.find(Node, hostname=node):
             return None
         for copy in lost_copies(self._store, name):
             if node in (copy.node_id, copy.node_name):
