@@ -9,6 +9,7 @@ from orch_manager.state.volumes.anonymous import keeps_anonymous_volumes, servic
 from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.labels import DIRECTORY_LABEL
 from orch_model.services.update_defaults import as_written
 from orch_model.volumes.anonymous import covered_paths, mount_path
 from orch_model.volumes.drivers import stores_data_on_node
@@ -51,7 +52,7 @@ def compose_difference(spec: ServiceSpec, paths: list[str]) -> str:
 
 
 def anonymous_volume_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
-    """Yields warnings if a service cannot have the update order that it asks for, or a new volume hides its data."""
+    """Yields warnings if a service cannot have the update order that it asks for, or leaves data behind."""
     name = spec.annotations.name
     written = as_written(spec)
     if paths and UPDATE_ORDER_START_FIRST in (written.update.order, written.rollback.order):
@@ -59,14 +60,24 @@ def anonymous_volume_warnings(reader: StoreReader, spec: ServiceSpec, paths: lis
             f"service {name} is updated stop-first, because two tasks cannot share its anonymous volume at "
             f"{', '.join(paths)}: for start-first, mount a tmpfs there"
         )
-    mounts = filter(stores_data_on_node, spec.task.container.mounts)
-    named = {mount_path(mount.target): mount.source for mount in mounts}
+    yield from _left_data_warnings(reader, spec, paths)
+
+
+def _left_data_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
+    """Yields a warning for each path at which a deploy takes an anonymous volume away from a service."""
+    name = spec.annotations.name
+    mounts = {mount_path(mount.target): mount for mount in spec.task.container.mounts if stores_data_on_node(mount)}
     by_path = {copy.anonymous_path: copy for copy in service_copies(reader, name) if copy.state == CURRENT}
-    for path in sorted(named.keys() & by_path.keys()):
-        old, new = by_path[path], named[path]
-        if not any(copy.state == CURRENT for copy in copies_of(reader, new)):
-            yield (
-                f"volume {new} starts empty, and the data that {name} had in {path} stays on "
-                f"{node_name(reader, old.node_id)}; to copy it after the deploy: "
-                f"orch volume export {old.volume} data.tar && orch volume import --force {new} data.tar"
-            )
+    covered = {path for each in reader.find(Service, name=name) for path in covered_paths(each.spec.task.container)}
+    for path in sorted(by_path.keys() - {*paths, *covered}):
+        old, mount = by_path[path], mounts.get(path)
+        left = f"the data that {name} had in {path} stays on {node_name(reader, old.node_id)}"
+        export = f"orch volume export {old.volume} data.tar"
+        if mount is None:
+            yield f"{left} and is no longer mounted, not even after a rollback; to save it: {export}"
+            continue
+        copying = f"to copy it after the deploy: {export} && orch volume import --force {mount.source} data.tar"
+        if not any(copy.state == CURRENT for copy in copies_of(reader, mount.source)):
+            yield f"volume {mount.source} starts empty, and {left}; {copying}"
+        elif DIRECTORY_LABEL in mount.volume.labels:  # The deploy has only just filled it.
+            yield f"{left}, and is not in volume {mount.source}; {copying}"

@@ -18,7 +18,7 @@ from orch_manager.state import task_states
 from orch_manager.state.volumes.copies import LOST, UNUSED
 from orch_manager.store.schema import copy_of
 from orch_manager.volumes.operations.planning import check_access
-from orch_model.labels import NAMESPACE_LABEL
+from orch_model.labels import DIRECTORY_LABEL, NAMESPACE_LABEL
 from orch_model.services.modes import slot_of
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -26,12 +26,13 @@ from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, NodeDescription, T
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_rpc.errors import FailedPrecondition, PermissionDenied
+from orch_rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from support.simulation.backup_harness import willing_nodes
 from support.simulation.node_harness import DOWN_S
 from support.simulation.operation_harness import transfer_outputs
 from support.simulation.shop_harness import Cluster, History, deployed, roll_back
 from support.simulation.standby_harness import Pools, with_pools
+from support.simulation.team_harness import call_as
 from support.simulation.virtual_time import run
 from support.simulation.volume_harness import database
 
@@ -69,6 +70,10 @@ def mounted(cluster: Cluster) -> dict[tuple[str, object], tuple[str, str]]:
 
 def owned(cluster: Cluster) -> set[tuple[str, str]]:
     return {(copy.node_id, copy.volume) for copy in cluster.store.all(VolumeCopy) if copy.anonymous_path}
+
+
+def member_of(team: str) -> Caller:
+    return Caller(CallerKind.USER, "ci", user_role=UserRole.DEPLOY, team=team)
 
 
 async def disconnect(cluster: Cluster, node_id: str) -> None:
@@ -148,7 +153,7 @@ def test_a_restart_without_a_leader_keeps_the_volume() -> None:
     simulate(scenario, shop())
 
 
-@pytest.mark.parametrize("way_out", ["drain", "renew", "remove"])
+@pytest.mark.parametrize("way_out", ["drain", "renew", "remove", "remove as a member"])
 def test_a_single_replica_waits_for_its_node(way_out: str) -> None:
     """It starts elsewhere only when the user gives the data up."""
 
@@ -172,7 +177,14 @@ def test_a_single_replica_waits_for_its_node(way_out: str) -> None:
             assert f"orch volume rm {volume}" in live(cluster)[0].status.message
             assert "orch volume restore" not in live(cluster)[0].status.message
             call = control.CallNodesRequest(node=node_id, call={"volume_remove": {"name": volume}})
-            await cluster.manager.control.CallNodes(call, None)
+            if way_out == "remove":
+                await cluster.manager.control.CallNodes(call, None)
+            else:
+                await cluster.set_team("shop")
+                await cluster.set_team("blog")
+                with pytest.raises(NotFound):
+                    await call_as(cluster, member_of("blog"), "CallNodes", call)
+                await call_as(cluster, member_of("shop"), "CallNodes", call)
         await asyncio.sleep(120)
         ((new_node_id, new_volume),) = mounted(cluster).values()
         assert new_node_id != node_id
@@ -442,14 +454,15 @@ def test_only_the_team_of_the_stack_may_export_a_volume(*, is_given_up: bool) ->
     async def scenario(cluster: Cluster) -> None:
         await cluster.set_team("shop")
         await cluster.set_team("blog")
-        _, volume = mounted(cluster)["shop_web", 1]
+        node_id, volume = mounted(cluster)["shop_web", 1]
+        next(agent for agent in cluster.agents if agent.node_id == node_id).volumes.volumes.add(name=volume)
         if is_given_up:
             await cluster.deploy(shop(volumes=["data:/data"]))
             await asyncio.sleep(60)
             assert not owned(cluster)
 
         def export_as(team: str) -> None:
-            caller = Caller(CallerKind.USER, "ci", user_role=UserRole.DEPLOY, team=team)
+            caller = member_of(team)
             request = control.TransferVolumeRequest(start=Transfer(kind=Transfer.KIND_EXPORT, name=volume))
             TeamScope(cluster.store)(caller, "Control/TransferVolume", request)
             check_access(cluster.store, caller, Transfer.KIND_EXPORT, [volume])
@@ -459,3 +472,28 @@ def test_only_the_team_of_the_stack_may_export_a_volume(*, is_given_up: bool) ->
             export_as("blog")
 
     simulate(scenario, shop())
+
+
+@pytest.mark.parametrize("change", ["image", "directory"])
+def test_a_deploy_warns_before_it_leaves_data_behind(change: str) -> None:
+    """A new image may have its VOLUME elsewhere. A directory's volume is filled before the deploy, so it exists."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async def warnings(spec: StackSpec) -> str:
+            return " ".join((await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=spec))).warnings)
+
+        _, volume = mounted(cluster)["shop_web", 1]
+        assert volume not in await warnings(shop(2, others))
+        if change == "image":
+            cluster.behaviour.image_volumes["newer"] = ("/var/data",)
+            spec = shop(others=others, image="newer")
+        else:
+            spec = shop(others=others, volumes=["data:/data"])
+            web = next(each for each in spec.services if each.annotations.name == "shop_web")
+            web.task.container.mounts[0].volume.labels[DIRECTORY_LABEL] = "./data"
+        assert f"orch volume export {volume} " in await warnings(spec)
+        await cluster.deploy(spec)
+        assert volume not in await warnings(spec)
+
+    others = {"other": {"image": "box", "volumes": ["data:/data"]}}
+    simulate(scenario, shop(others=others))
