@@ -47,7 +47,7 @@ from orch_manager.stacks.route_ports import set_route_ports
 from orch_manager.stacks.snapshots import is_declared, snapshot
 from orch_manager.stacks.specs import in_dependency_order
 from orch_manager.stacks.update_defaults import infer_update_settings
-from orch_manager.stacks.volume_warnings import two_writers
+from orch_manager.stacks.volume_warnings import refuse_two_writers
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
 from orch_manager.state.queries import label_of, name_of
@@ -642,7 +642,8 @@ class DeploymentPlanner:
             else:
                 kept.add(service.id)
                 self._result.warnings.append(self._kept_warning(name_of(service)))
-                self._result.warnings += two_writers(service, self._result.creates)
+                if name_of(service) not in self._request.inactive_services:
+                    refuse_two_writers(service, self._result.creates, self._what)
         prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
         if self._request.prune:
             self._parts.prune(kept)

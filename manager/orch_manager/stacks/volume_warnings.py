@@ -1,6 +1,6 @@
-"""Warns when a deploy will not use its volumes as the user probably expects.
+"""Checks that a deploy will use its volumes as the user probably expects.
 
-A volume may start empty although it should have data, or two services may write to it at once.
+It warns if a volume starts empty although it should have data, and refuses to run a renamed service twice on one.
 """
 
 from __future__ import annotations
@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from orch_manager.authorization.ownership import is_name_visible
+from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name, volume_sources
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.services.modes import desired_tasks, is_dormant, is_job
 from orch_proto.objects_pb2 import Service, Stack, Volume, VolumeCopy
 from orch_proto.specs_pb2 import StackSpec
+from orch_rpc.errors import FailedPrecondition
 from orch_support.text import did_you_mean
 
 
@@ -86,17 +88,22 @@ def _renamed_stack(reader: StoreReader, spec: StackSpec) -> Iterator[str]:
                 break
 
 
-def two_writers(old: Service, created: Iterable[StoreObject]) -> Iterator[str]:
-    """Yields a warning for each volume that both the service `old` and a newly created service would write to.
+def refuse_two_writers(old: Service, created: Iterable[StoreObject], what: str) -> None:
+    """Refuses a deploy that creates a service which writes to the same volume as the service `old`.
 
     `old` is no longer in the stack file but keeps running. This happens when a service is renamed without ``--prune``.
+    A warning would come too late, because two databases corrupt their directory as soon as the second one starts.
     """
+    name = name_of(old)
     for new in created:
-        if not isinstance(new, Service):
-            continue
-        for volume in sorted(_written(old) & _written(new)):
-            names = f"{old.spec.annotations.name} and {new.spec.annotations.name}"
-            yield f"{names} will both write to volume {volume}, which corrupts a database: use --prune to rename"
+        if not isinstance(new, Service) or name in new.rollout.wait.migrations:
+            continue  # A renamed migration starts only when the old one has exited.
+        if shared := _written(old) & _written(new):
+            raise FailedPrecondition(
+                what,
+                f"{name} and {name_of(new)} would both write to volume {min(shared)}, which corrupts a database",
+                f"{name} is no longer in the file: add --prune to remove it first, or put it back to run both",
+            )
 
 
 def _written(service: Service) -> set[str]:

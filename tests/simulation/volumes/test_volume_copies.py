@@ -24,7 +24,7 @@ from orch_proto.node_pb2 import NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Task, VolumeCopy
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_VOLUME_COPY
-from orch_rpc.errors import InvalidArgument
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from support.simulation.cluster import SimulatedCluster, service, stack
 from support.simulation.node_harness import DOWN_S
 from support.simulation.volume_harness import copies, database, deploy, places, set_node2, simulated, tasks
@@ -94,7 +94,7 @@ async def test_a_stray_copy_never_wins(cluster: SimulatedCluster) -> None:
     assert (await run_container(cluster, "third")).node_id == "node2"
     everywhere = database("agent")
     getattr(everywhere.mode, "global").SetInParent()
-    plan = await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=stack(everywhere)))
+    plan = await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=stack(database(), everywhere)))
     assert any("is empty on other nodes" in warning for warning in plan.warnings)
     await deploy(cluster, database(), everywhere)
     await apply(cluster, database("renamed"), everywhere, job())
@@ -265,13 +265,20 @@ def test_clients_cannot_read_the_records() -> None:
 
 
 @simulated
+async def test_a_new_service_may_share_a_volume_with_one_in_an_inactive_profile(cluster: SimulatedCluster) -> None:
+    """Both are in the file, so neither is the other's new name, and --prune would remove nothing."""
+    request = control.ApplyStackRequest(spec=stack(database("tool")), inactive_services=["shop_db"])
+    plan = await cluster.manager.control.stacks.plan(request)
+    assert [item.placed for item in plan.placements] == [1]
+
+
+@simulated
 async def test_a_renamed_service_waits_until_the_old_one_has_stopped(cluster: SimulatedCluster) -> None:
-    """Two databases must not write to one directory. A deploy that leaves the old one running says so."""
+    """Two databases must not write to one directory, so a deploy that would leave the old one running is refused."""
     renamed = stack(database("renamed"))
-    plan = await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=renamed))
-    assert any("shop_db and shop_renamed will both write to volume data" in warning for warning in plan.warnings)
+    with pytest.raises(FailedPrecondition, match="shop_db and shop_renamed would both write to volume data"):
+        await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=renamed))
     plan = await cluster.manager.control.stacks.plan(control.ApplyStackRequest(spec=renamed, prune=True))
-    assert not any("both write" in warning for warning in plan.warnings)
     assert [item.placed for item in plan.placements] == [1]
     cluster.agents[2].behaviour.stop_s = 8
     await apply(cluster, database("renamed"))
