@@ -215,6 +215,8 @@ def _recreation_advice(services: str) -> str:
 def _is_edited(directory: str, copies: Sequence[LocalVolume]) -> bool:
     """Returns whether a local directory has content that differs from what its volume was filled with."""
     filled_with = {copy.labels[FINGERPRINT_LABEL] for copy in copies if FINGERPRINT_LABEL in copy.labels}
+    if all(copy.is_empty for copy in copies):  # It may have started empty after the loss of its node.
+        filled_with.add("")
     with suppress(OSError, FileChangedError):
         return bool(filled_with) and archive.fingerprint(directory) not in {"", *filled_with}
     return False

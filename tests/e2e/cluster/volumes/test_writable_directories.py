@@ -171,6 +171,16 @@ def test_the_advice_for_an_unreadable_directory_works(trio: Playground, file: Pa
     assert "warning" not in run(command, check=True).stderr
 
 
+def test_a_deploy_warns_of_a_volume_that_was_never_filled(trio: Playground, file: Path) -> None:
+    """That happens when a volume is lost with its node, and the user lets its services start empty."""
+    deploy = partial(trio.orch, "deploy", *ARGUMENTS, "--yes", str(file))
+    empty = file.with_name("empty")
+    empty.mkdir()
+    trio.orch("volume", "import", "--node", "node-1", "depot_dir.data", shutil.make_archive(str(empty), "tar", empty))
+    deploy()
+    assert "local edits in ./data were not shipped" in deploy().stderr
+
+
 def test_a_refused_deploy_fills_nothing(trio: Playground, file: Path) -> None:
     """Neither does a link that leads out of the project, nor a service that no node can run."""
     file.with_name("outside").symlink_to("/etc")
