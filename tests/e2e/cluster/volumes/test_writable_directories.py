@@ -100,6 +100,10 @@ def test_a_directory_is_filled_once_and_shared(trio: Playground, file: Path) -> 
         file.write_text(STACK.replace("./data:/data", "./data:/data:ro"))
         deploy()
         assert member("exec", "depot_web", "cat", "/data/rows").stdout == "LOCAL"
+        refusal = trio.orch("stack", "rm", "--volumes", "depot", ok=False).stderr
+        assert (
+            "unlike Compose, this deletes the data of mounted directories: depot_dir.cache, depot_dir.data" in refusal
+        )
         trio.orch("stack", "rm", "--volumes", "--yes", "depot")
 
 
