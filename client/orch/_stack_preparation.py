@@ -13,6 +13,7 @@ from orch._connection.notices import Notice
 from orch._images.stack_builds import plan_builds
 from orch._local_logins import local_logins
 from orch._relative_mounts.replacement import Replacement, replace_relative_mounts
+from orch._relative_mounts.shipping import missing_images
 from orch._services import APPLY_TIMEOUT_S
 from orch._stack_apply import locating_refusals
 from orch._stack_files import load_stack
@@ -52,7 +53,7 @@ class PreparedDeploy:
     async def ask_for_plan(self) -> PlanStackResponse:
         """Asks the leader for the plan of this deploy, whose images have yet to be built and shipped."""
         stack = self.replacement.stack
-        shipped = [image.reference for image in self.replacement.images]
+        shipped = [image.reference for image in await missing_images(self.connection, self.replacement.images)]
         preview = ApplyStackRequest(images_to_build=[*built_references(stack.spec, stack.builds), *shipped])
         preview.MergeFrom(self.request)
         with locating_refusals(stack), rpc_errors(f"plan the stack {stack.spec.name}"):

@@ -47,7 +47,7 @@ class Replacement:
     new_volumes: dict[str, str] = field(default_factory=dict)
     #: Pairs of a service's name and a sentence for its `ObjectChange.compose_differences`.
     differences: list[tuple[str, str]] = field(default_factory=list)
-    #: The images with shipped content that the deploy must upload.
+    #: The images with shipped content that the stack mounts.
     images: list[shipping.ShippedImage] = field(default_factory=list)
     notices: list[Notice] = field(default_factory=list)
 
@@ -97,7 +97,6 @@ async def replace_relative_mounts(connection: Connection, loaded: LoadedStack) -
     has_directories = any(mount.path not in files for mount in loaded.relative_mounts)
     copies = list(filter(_is_used, await Volumes(connection).list())) if has_directories else []
     result = await asyncio.to_thread(_replace, loaded, deployed, files, copies)
-    result.images = await shipping.missing_images(connection, result.images)
     for notice in result.notices:
         connection.on_notice(notice)
     return result

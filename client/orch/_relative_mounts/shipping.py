@@ -66,7 +66,7 @@ class ShippedImage:
 class Shipment:
     """What `ship` leaves for the deploy to do and to report."""
 
-    #: The images that the stack now mounts. Pass them to `missing_images`, and the result to `upload`.
+    #: The images that the stack now mounts. Pass them to `upload`.
     images: list[ShippedImage] = field(default_factory=list)
     #: How services differ from Compose, as pairs of a service's name and a sentence.
     differences: list[tuple[str, str]] = field(default_factory=list)
@@ -115,16 +115,18 @@ async def missing_images(connection: Connection, images: Sequence[ShippedImage])
 
 
 async def upload(connection: Connection, images: Sequence[ShippedImage], on_progress: OnProgress) -> None:
-    """Creates each shipped image on one node, and delivers it to the other ready nodes.
+    """Uploads each shipped image that no node has, and delivers it to the ready nodes that lack it.
 
     Raises:
         InvalidArgument: a file has changed or become unreadable since `ship` read it.
     """
     report = on_progress or (lambda _progress: None)
     for image in images:
-        report(TransferProgress(f"Shipping {image.source.name}"))
-        imported = await Images(connection).import_archive(_archive(image), image.reference)
-        await deliver(connection, image.reference, imported.id, "", report)
+        stored = await current_image(connection, image.reference)
+        if stored is None:
+            report(TransferProgress(f"Shipping {image.source.name}"))
+            stored = await Images(connection).import_archive(_archive(image), image.reference)
+        await deliver(connection, image.reference, stored.id, "", report)
 
 
 async def _archive(image: ShippedImage) -> AsyncIterator[bytes]:
