@@ -43,7 +43,7 @@ def compose_difference(spec: ServiceSpec, paths: list[str]) -> str:
     if spec.mode.replicated.replicas > 1:
         return (
             f"The data in {', '.join(paths)} is in anonymous volumes, which have no backup. A replica whose node is "
-            "down, even for a reboot, starts on another node without its data. Mount a named volume there to keep it."
+            "lost starts on another node without its data. Mount a named volume there to keep it, or a tmpfs if not."
         )
     return (
         f"The data in {', '.join(paths)} is in an anonymous volume, which ties each replica to one node and has no "

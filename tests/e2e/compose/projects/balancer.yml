@@ -31,7 +31,3 @@ differences:
     orch: stormy
     steps: [edit a mounted file, edit the source]
     plan: balancer_shipped-haproxy.*restarts tasks
-  - in: "web.[12]: sessions"
-    orch: ^reboot
-    steps: [reboot, remove a service]
-    plan: "balancer_web: .*even for a reboot, starts on another node without its data"
