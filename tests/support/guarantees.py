@@ -7,6 +7,9 @@ A test names the guarantee that it checks with ``@pytest.mark.guarantee("no ackn
 #: The full statement of each guarantee, by the name that markers use.
 GUARANTEES = {
     "Compose files and Docker tools work": "Compose files and Docker's own tools work with a cluster.",
+    "Compose projects behave the same": (
+        "A Compose project behaves as it does under Docker Compose, or the plan says where it does not."
+    ),
     "HTTPS is automatic": "A route gets a certificate, which is renewed without losing a request.",
     "releases lose no request": "A rolling update or a drain of a stateless web service loses no request.",
     "volumes keep their data": "A volume outlives its tasks, and can move with them to another node.",

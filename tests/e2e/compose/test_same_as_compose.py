@@ -42,6 +42,7 @@ def compose(tmp_path_factory: pytest.TempPathFactory, orch: Orch) -> Iterator[Co
         shutil.rmtree(folder / "data")
 
 
+@pytest.mark.guarantee("Compose projects behave the same")
 @pytest.mark.parametrize("name", sampled_in_ci(sorted(path.stem for path in PROJECTS.glob("*.yml")), "notes", "site"))
 def test_a_project_behaves_as_under_compose(name: str, compose: Compose, orch: Orch, tmp_path: Path) -> None:
     scenario = read_scenario(name)
