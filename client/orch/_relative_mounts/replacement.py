@@ -181,7 +181,7 @@ def _describe_volume(
     text = f"{path} is the volume {name} on one node, which is filled only once from this machine."
     if not is_protected(volume):
         declaration = volume_key(stack, directory) + ': {x-orch: {backup: "@daily"}}'
-        text += f" To back it up, add `{declaration}` to the top-level `volumes`."
+        text += f" If it is only read, add :ro. Otherwise, back it up with `{declaration}` under `volumes`."
     services = {each.service for each in mounts}
     for service in stack.spec.services:
         if service.annotations.name in services:
@@ -199,7 +199,7 @@ def _describe_volume(
         what = f"the data in volume {name} is reused, and {path} is not copied"
         result.notices.append(Notice(what, "the volume already exists", advice, is_warning=True))
     elif is_whole and _is_edited(directory, [copy for copy in result.copies if copy.name == name]):
-        advice = "to ship the directory with every deploy, mount it with :ro"
+        advice = "if the services only read the directory, mount it with :ro to ship it with every deploy"
         if all(each.read_only for each in mounts):  # Its last writer has been removed.
             advice = f"to ship it instead, {_recreation_advice(names)}"
         what = f"local edits in {path} were not shipped"

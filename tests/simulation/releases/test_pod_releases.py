@@ -110,10 +110,11 @@ async def test_a_restart_of_a_sidecar_replaces_the_pods(world: Pods) -> None:
 @simulated
 async def test_a_new_constraint_of_a_sidecar_costs_no_pod(world: Pods) -> None:
     """One that all nodes meet applies in place, and one that none meets fails the rollout."""
-    await world.release(web=web(1), side=side(1))
+    restarted = side(1) | {"restart": "always"}  # Otherwise, adding `deploy` would also change the restart policy.
+    await world.release(web=web(1), side=restarted)
     staying = set(world.processes)
     for constraint, status in (("node.hostname != node9", "done"), ("node.labels.disk == ssd", "failed")):
-        sidecar = side(1) | {"deploy": {"placement": {"constraints": [constraint]}}}
+        sidecar = restarted | {"deploy": {"placement": {"constraints": [constraint]}}}
         assert await world.release(web=web(1), side=sidecar) == status
         assert world.pods == ["11"] * 3
         assert staying <= set(world.processes)
