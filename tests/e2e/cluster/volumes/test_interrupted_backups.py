@@ -69,7 +69,11 @@ def stop_at(cluster: Playground, step: str, node: int, task_pid: int) -> Process
             return any(volumes(cluster).glob(".staging-*/_data/*blob*"))
         return is_frozen(task_pid) if step == "frozen" else any(len(path.name) == 64 for path in locks.iterdir())
 
-    program = wait_for(lambda: programs(cluster, node, argument), f"the program for {step}", 90)[0]
+    def find() -> list[ProcessId]:
+        """Skips the dry run that comes before `forget`, because it takes no lock."""
+        return [each for each in programs(cluster, node, argument) if each not in programs(cluster, node, "--dry-run")]
+
+    program = wait_for(find, f"the program for {step}", 90)[0]
     while program.is_alive():
         program.send(signal.SIGSTOP)
         if is_reached():
