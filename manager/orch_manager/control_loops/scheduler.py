@@ -80,8 +80,8 @@ class Scheduler:
         #: The unplaced tasks that may get a node when another task ends.
         self._crowded_out: dict[str, None] = {}
         self._now_ms = 0
-        #: When the unplaced tasks stop waiting for the next node that is rebooting.
-        self._retry_at_ms: int | None = None
+        #: When tasks stop waiting for each node that may be rebooting, by the node's ID.
+        self._reboot_deadlines_ms: dict[str, int] = {}
 
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the resource usage of every node."""
@@ -99,6 +99,8 @@ class Scheduler:
             self._retry()  # a quota may have been raised, or a volume may now have several copies
         elif isinstance(new, Node):
             self._nodes.put_node(new)
+            if deadline_ms := reboot_deadline_ms(new):
+                self._reboot_deadlines_ms[object_id] = deadline_ms
             self._retry()
         elif isinstance(old, Node):
             self._nodes.drop_node(object_id)
@@ -168,14 +170,12 @@ class Scheduler:
     def step(self, transaction: Transaction) -> int | None:
         """Places queued tasks, and returns when to retry those that may be waiting for a node to reboot."""
         self._now_ms = transaction.now_unix_ms
-        if self._retry_at_ms is not None and self._retry_at_ms <= self._now_ms:
-            self._retry()
+        for node_id, deadline_ms in list(self._reboot_deadlines_ms.items()):
+            if deadline_ms <= self._now_ms:
+                del self._reboot_deadlines_ms[node_id]
+                self._retry()
         self._place_queued(transaction)
-        self._retry_at_ms = None
-        if self._unplaced:
-            deadlines = (reboot_deadline_ms(info.node) for info in self._nodes.infos.values())
-            self._retry_at_ms = min((each for each in deadlines if each > self._now_ms), default=None)
-        return self._retry_at_ms
+        return min(self._reboot_deadlines_ms.values(), default=None)
 
     def _place_queued(self, transaction: Transaction) -> None:
         """Places as many queued tasks as fit into the transaction."""

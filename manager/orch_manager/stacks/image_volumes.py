@@ -41,6 +41,8 @@ def images_to_read(reader: StoreReader, specs: Sequence[ServiceSpec], pins: Mapp
                     images.setdefault(old.image_digest, "")
         elif digest in running or not keeps_anonymous_volumes(spec):
             continue  # The plan knows the anonymous volumes of a running image from their records.
+        elif container.image not in pins:
+            images.setdefault(digest, "")  # A rollback must not wait for a registry just to describe the volumes.
         images.setdefault(digest, "" if container.pull_policy == "never" else container.image)
     return images
 

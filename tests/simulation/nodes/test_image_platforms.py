@@ -86,6 +86,7 @@ class Images:
         elif (node_id, tag) in self.pulled:
             result.image_inspect.image.id = f"sha256:{NODES[node_id]}"
             result.image_inspect.image.references.append(pin(tag))
+            result.image_inspect.config_json = b'{"config": {}}'
             result.image_inspect.image.platform.architecture = NODES[node_id]
             result.image_inspect.platforms.extend(self._platforms(tag) if "@" in reference else ())
 
@@ -136,7 +137,8 @@ def test_tasks_use_every_platform_of_the_image_and_no_other(images: Images, *, i
         before = cluster.web
         await cluster.deploy(of_image("both"))
         assert cluster.web == before
-        assert images.lookups == ([] if is_pulled else [True, False])
+        # The first deploy also asks for the image's volumes.
+        assert images.lookups == ([] if is_pulled else [True, False, False])
 
     simulate(scenario)
 

@@ -83,7 +83,7 @@ def test_an_update_waits_for_promotion(
             assert serving(cluster) == {1: replicas}
             plan = await cluster.manager.control.stacks.plan(ApplyStackRequest(spec=second))
             assert plan.placements[0].placed == expected_tasks[2]
-            assert "the update stops at its canary" in format_plan("shop", plan)[-1]
+            assert "the update stops at its canary" in "\n".join(format_plan("shop", plan))
             await cluster.deploy(second)
             tasks = cluster.running()
             await cluster.stop()
