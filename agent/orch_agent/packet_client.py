@@ -231,7 +231,7 @@ class PacketLink(PacketConnection):
         Unlike `call`, it does not wait for the link to become ready, so it can be used inside ``on_connected``. It
         raises `LinkLost` if there is no connection.
         """
-        if self._socket is None:
+        if self._socket is None or self._lost.is_set():  # Nothing would answer or fail a request on a lost connection.
             raise LinkLost(f"the {self.name} process is not connected")
         if len(self._in_flight) >= MAX_IN_FLIGHT:
             raise LinkLost(f"{MAX_IN_FLIGHT} requests to the {self.name} process are already pending")

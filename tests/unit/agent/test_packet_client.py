@@ -117,6 +117,28 @@ def test_lost_connection_fails_pending_calls_and_reconnects(tmp_path: Path) -> N
     asyncio.run(with_link(server, link, scenario))
 
 
+def test_a_handshake_that_outlives_its_connection_starts_over(tmp_path: Path) -> None:
+    """Each further request of the handshake fails, even if the handshake has ignored an earlier failure."""
+
+    async def main() -> None:
+        server = Server(tmp_path / "s", lambda _: None if server.connections == 1 else {"ok": {}})
+
+        async def handshake() -> None:
+            for _ in range(2):
+                with suppress(LinkLost):
+                    await link.call_now("optional")
+            await link.call_now("required")
+
+        async def scenario() -> None:
+            await link.call("ping", timeout_s=5)
+
+        link = PacketLink("runtime", server.path, on_connected=handshake)
+        await with_link(server, link, scenario)
+        assert server.connections == 2
+
+    asyncio.run(main())
+
+
 def test_call_without_a_server_times_out(tmp_path: Path) -> None:
     """A call to a process that never starts raises LinkLost at its timeout."""
     link = PacketLink("test", tmp_path / "absent")

@@ -70,6 +70,7 @@ class Server:
             (self.files / "fs" / name).mkdir(parents=True)
         shutil.copyfile("/proc/sys/kernel/osrelease", self.files / "kernel")
         self._playground.kill("orchd", node.number)
+        wait_for(lambda: not is_listening(node.run_dir / "orchd.sock"), "the killed daemon to close its socket", 60)
         command = ["nsenter", f"--net={node.namespace_path}", "unshare", "--mount", "sh", "-ec", DISGUISE, self.files]
         command += [ORCH.with_name("orchd"), "--state-dir", node.state_dir, "--run-dir", node.run_dir]
         command += ["--cgroup-parent", node.cgroup_parent, "--hostname", node.hostname]
