@@ -9,9 +9,10 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 import orch
-from orch_cli.errors import note, warn
+from orch_cli.errors import note
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size, format_time
 from orch_model.access.image_scope import ImageScope
@@ -23,6 +24,9 @@ from orch_proto import defaults
 from orch_proto.node_pb2 import LocalVolume, TransferredVolume
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_CURRENT, VOLUME_COPY_STATE_LOST
 from orch_support.cancellation import first_error_group
+
+#: The request limit of `VolumeTransfer.confirmed_volumes`.
+_CONFIRMED_MAX: Final = 1000
 
 
 async def absent_volumes(cluster: orch.Client, node_id: str) -> dict[str, LocalVolume]:
@@ -137,27 +141,16 @@ class VolumeRestores:
 
         show(orch.TransferProgress(f"Restoring {volume.name}"))
         try:
-            planned = await self._plan(volume.name)
-            restored = await self._cluster.volumes.restore(volume.name, confirmed=planned, on_progress=show_progress)
+            # The newest backup can have another group than the restored state knows of, so the leader is told which
+            # volumes may change. Asking for a plan first would cost another key derivation for each volume.
+            allowed = [volume.name, *sorted(self._wanted - {volume.name})][:_CONFIRMED_MAX]
+            restored = await self._cluster.volumes.restore(volume.name, confirmed=allowed, on_progress=show_progress)
             self._restored.update((each.name, each) for each in restored)
         except orch.OrchError as error:
             never_had_backup = isinstance(error, orch.NotFound) and not volume.last_backup_unix_ms
             if not never_had_backup:
                 self._failures[volume.name] = "; ".join(filter(None, (error.why, error.advice))) or str(error)
         show(orch.TransferProgress(node=volume.name, is_last=True))
-
-    async def _plan(self, name: str) -> list[str]:
-        """Returns the volumes that the restore of one volume changes, and refuses if any of them should stay as it is.
-
-        The newest backup can have another group than the restored state knows of.
-        """
-        plan = await self._cluster.volumes.plan_restore(name)
-        planned = [volume.name for volume in plan.volumes]
-        if others := ", ".join(each for each in planned if each not in self._wanted):
-            advice = f"to restore it anyway: orch volume restore {name}"
-            raise orch.FailedPrecondition(f"cannot restore volume {name}", f"that would also replace {others}", advice)
-        warn(*plan.warnings)
-        return planned
 
 
 def related_volumes(volumes: Iterable[LocalVolume], groups: Mapping[str, Sequence[str]]) -> list[list[LocalVolume]]:

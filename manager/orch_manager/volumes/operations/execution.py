@@ -53,7 +53,10 @@ async def start_operation(planner: Planner, plan: Plan, execute: Executor) -> Op
     others = [name for name in plan.volumes if name not in confirmed]
     if confirmed and others:
         why = f"it would also change {', '.join(others)}, and that has not been confirmed"
-        raise FailedPrecondition(plan.what, why, "repeat the command to see the details")
+        advice = "repeat the command to see the details"
+        if plan.kind == Operation.KIND_RESTORE:  # The request may come from `orch cluster restore`, which never asks.
+            advice = f"to see the details and confirm them, run orch volume restore {planner.request.name}"
+        raise FailedPrecondition(plan.what, why, advice)
     if plan.loses_writes:
         require_consent(planner, plan)
 

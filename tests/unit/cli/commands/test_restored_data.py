@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock
 from orch_cli.commands.cluster.restored_data import VolumeRestores
 from orch_proto import defaults
 from orch_proto.backups_pb2 import BackupRecord
-from orch_proto.control_pb2 import OperationPlan
 from orch_proto.node_pb2 import LocalVolume, TransferredVolume
 from orch_proto.objects_pb2 import Operation
 from orch_proto.types_pb2 import VOLUME_COPY_STATE_LOST
@@ -24,15 +23,15 @@ class LostVolumes:
         self.client.volumes.list.return_value = list(volumes)
         self.client.volumes.backup_policies.return_value = dict.fromkeys(volume.name for volume in volumes)
         self.client.volumes.restore = self._restore
-        self.client.volumes.plan_restore.side_effect = lambda name: OperationPlan(volumes=[{"name": name}])
         self.client.backups.records.return_value = []
         self.client.operations.list.return_value = []
+        self.confirmed: dict[str, list[str]] = {}
         self.running: set[str] = set()
         #: The restores that were running when each one began, including itself.
         self.overlaps: dict[str, set[str]] = {}
 
     async def _restore(self, name: str, *, confirmed: list[str], **_options: object) -> list[TransferredVolume]:
-        assert confirmed == [name]
+        self.confirmed[name] = confirmed
         self.running.add(name)
         self.overlaps[name] = set(self.running)
         await asyncio.sleep(0)
@@ -74,9 +73,9 @@ def test_a_restore_that_is_still_running_is_not_repeated() -> None:
 
 
 def test_a_volume_that_has_data_is_not_rewound_with_its_group() -> None:
-    """The newest backup can have another group than the restored state knows of."""
-    cluster = LostVolumes(LocalVolume(name="data"))
-    cluster.client.volumes.plan_restore.side_effect = [OperationPlan(volumes=[{"name": "data"}, {"name": "wal"}])]
-    failures = asyncio.run(VolumeRestores(cluster.client, "node").run())
-    assert "would also replace wal" in failures["data"]
-    assert not cluster.overlaps
+    """The newest backup can have another group than the restored state knows of, so the leader gets a list."""
+    cluster = LostVolumes(LocalVolume(name="data"), LocalVolume(name="logs"))
+    cluster.client.volumes.list.return_value.append(LocalVolume(name="wal"))
+    cluster.client.volumes.backup_policies.return_value["wal"] = None
+    cluster.restore()
+    assert cluster.confirmed == {"data": ["data", "logs"], "logs": ["logs", "data"]}
