@@ -25,6 +25,7 @@ declare -A benchmarks=(
   [container-start]='container_start.py --rounds 40'
   [container-series]='container_series.py'
   [build]='build.py'
+  [build-application]='build.py --only application --rounds 3'
   [redeploy]='redeploy.py'
   [image-pull]='image_pull.py 3'
   [backup]='backup.py'
