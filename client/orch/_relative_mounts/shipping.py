@@ -139,7 +139,7 @@ async def _archive(image: ShippedImage) -> AsyncIterator[bytes]:
 def locate(stack: LoadedStack, mount: RelativeMount) -> Source:
     """Resolves the source of a mount, and refuses a symbolic link that leads out of the project.
 
-    Otherwise, a link in a repository could make a deploy upload any file of the user. A path such as ``../shared`` is
+    Otherwise, a link in a repository could make a deploy upload any file of the user. A path such as ``../common`` is
     allowed, because it is plain to see in the stack file.
     """
     source = Source(mount, written_path(stack, mount.path), os.path.realpath(mount.path))

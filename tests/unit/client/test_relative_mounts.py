@@ -73,7 +73,7 @@ def outcome(project: Path, mounts: str, deployed: str = "", volumes: Collection[
         (".:ro ./data", ". .", ".", "shipped ."),
         # What is deployed as a bind mount, even from another checkout, stays one. New services share it.
         ("./data ./data:ro ./data/sub", "/old/data", "", "/old/data /old/data /old/data/sub"),
-        ("./data/file:ro ../shared .", "/old/data/file:ro /shared /old", "", "/old/data/file /shared /old"),
+        ("./data/file:ro ../common .", "/old/data/file:ro /common /old", "", "/old/data/file /common /old"),
         ("./data", "/old/mydata", "", "data"),
     ],
 )
