@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import builtins
 import os
 import time
@@ -12,7 +11,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, Literal
 
-from orch._convergence.atomic import POLL_S, atomic_of, follow_atomic
+from orch._convergence.atomic import follow_atomic
+from orch._convergence.atomic_rollback import wait_for_atomic_rollback
 from orch._convergence.removal import (
     NAMES_AND_PORTS_TIMEOUT_S,
     require_removed,
@@ -56,10 +56,8 @@ from orch_compose.loaded_stack import LoadedStack
 from orch_model.builds.events import BuildEvent
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
-    CHANGE_KIND_CREATE,
     CHANGE_KIND_NONE,
     CHANGE_KIND_REMOVE,
-    CHANGE_KIND_UPDATE,
     ApplyStackRequest,
     DiffStackRequest,
     DiffStackResponse,
@@ -81,7 +79,6 @@ from orch_proto.types_pb2 import (
     TASK_STATE_RUNNING,
 )
 from orch_rpc.errors import (
-    FailedPrecondition,
     NotFound,
     Unavailable,
     rpc_errors,
@@ -386,44 +383,7 @@ class Stacks(Objects[Stack]):
         Raises:
             FailedPrecondition: the leader's rollback was refused.
         """
-        deadline_s = time.monotonic() + NAMES_AND_PORTS_TIMEOUT_S + APPLY_TIMEOUT_S
-        stack = await self.get(deployment.id)
-        while stack.current.number == deployment.release:
-            if refusal := stack.current.atomic.refusal:
-                advice = "deploy a corrected file, or remove the obstacle and roll back"
-                raise FailedPrecondition(f"cannot roll back stack {deployment.name}", refusal, advice)
-            if not stack.current.atomic.HasField("failure") or time.monotonic() >= deadline_s:
-                return None
-            await asyncio.sleep(POLL_S)
-            stack = await self.get(deployment.id)
-        if stack.current.restored_release != deployment.last_successful_release:
-            return None
-        changes = await self._rollback_changes(deployment, stack)
-        warnings = tuple(atomic_of(stack, deployment.release).warnings)
-        return replace(latest_deployment(stack), changes=changes, warnings=warnings)
-
-    async def _rollback_changes(self, deployment: Deployment, stack: Stack) -> Sequence[ObjectChange]:
-        """Returns the changes that the leader's rollback of an atomic deploy has made.
-
-        They are reconstructed from a diff of the two releases, because no client received a response for that rollback.
-        """
-        services = {each.spec.annotations.name: each for each in await Services(self._connection).list(stack=stack.id)}
-        changes: Sequence[ObjectChange] = ()
-        with suppress(NotFound):  # A very large release is dropped from the history immediately.
-            changes = (await self.diff(deployment.name, deployment.release, stack.current.number)).changes
-        for change in changes:
-            service = services.get(change.name) if change.kind == OBJECT_KIND_SERVICE else None
-            change.id = service.id if service else ""
-            if service is None:
-                continue
-            existed_before = service.meta.created_at_unix_ms < deployment.started_at_unix_ms
-            if service.rollout.is_skipped:
-                change.change = CHANGE_KIND_UPDATE
-                change.remark = "not run again"
-            elif change.change == CHANGE_KIND_CREATE and existed_before:
-                change.change = CHANGE_KIND_UPDATE
-                change.remark = "no longer pending removal"
-        return changes
+        return await wait_for_atomic_rollback(self._connection, deployment, self.diff)
 
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
         """Waits until the services and networks that a deploy has pruned are gone.
