@@ -6,7 +6,6 @@ The code has no side effects. Both apply and plan use it, so a plan always match
 from __future__ import annotations
 
 from functools import cached_property, partial
-from typing import Final
 
 from orch_manager.admission.access_rules import admit_access_rules
 from orch_manager.admission.permissions import TeamPermissions
@@ -28,7 +27,6 @@ from orch_manager.releases.pod_revisions import Member, number_pods
 from orch_manager.releases.rollback import note_restored_release
 from orch_manager.releases.routes_and_ports import move_routes_and_ports
 from orch_manager.releases.service_phases import retry_if_unwell
-from orch_manager.stacks import pruning
 from orch_manager.stacks.anonymous_volumes import (
     anonymous_paths,
     anonymous_volume_warnings,
@@ -37,41 +35,35 @@ from orch_manager.stacks.anonymous_volumes import (
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.dry_run import service_context
 from orch_manager.stacks.finished_services import note_exit_differences
-from orch_manager.stacks.history import push_release
 from orch_manager.stacks.images import Pin, ResolvedImages, apply_pins, pins_of
 from orch_manager.stacks.kept_secrets import older_secret_warnings
 from orch_manager.stacks.manual_changes import review_deploy
 from orch_manager.stacks.parts import Deployment, StackParts
 from orch_manager.stacks.pruned_services import prune_services
+from orch_manager.stacks.release_record import current_stack, is_retry, write_stack
 from orch_manager.stacks.route_ports import set_route_ports
-from orch_manager.stacks.snapshots import is_declared, snapshot
 from orch_manager.stacks.specs import in_dependency_order
+from orch_manager.stacks.undeclared_services import is_pruned, kept_warning, undeclared_services
 from orch_manager.stacks.update_defaults import infer_update_settings
 from orch_manager.stacks.volume_warnings import refuse_two_writers
 from orch_manager.state.image_platforms import with_platforms_of
 from orch_manager.state.owners import owner_by_name
-from orch_manager.state.queries import label_of, name_of
+from orch_manager.state.queries import name_of
 from orch_manager.state.volumes.anonymous import as_given_up, keeps_anonymous_volumes, service_copies
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.transaction import PendingState
-from orch_model.limits import stack_size_problems
-from orch_model.rollback_targets import last_successful
 from orch_model.services import effects
 from orch_model.services.default_restart import let_finish
-from orch_model.services.modes import is_job, is_scheduled, is_standalone, is_stopped
+from orch_model.services.modes import is_job, is_scheduled, is_stopped
 from orch_model.services.pods import sidecar_target
 from orch_model.services.releases import has_same_services, is_paused_by_failure, is_successful
 from orch_model.services.revisions import has_fallback, is_waiting
 from orch_model.services.rollouts import forget_update, has_paused_update, is_undecided, was_rolled_back
 from orch_model.services.update_defaults import KEYS as UPDATE_KEYS
 from orch_model.services.update_defaults import as_written
-from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange
 from orch_proto.objects_pb2 import (
-    ROLLOUT_PHASE_ROLLED_BACK,
     ROLLOUT_PHASE_SUCCEEDED,
-    Config,
     Network,
     Node,
     Rollout,
@@ -83,11 +75,7 @@ from orch_proto.objects_pb2 import (
     Task,
 )
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
-
-#: The size limit of the source text stored with a stack release.
-_SOURCE_CHARACTERS: Final = 64 * 1024
-_STORED_WARNINGS: Final = 20
+from orch_rpc.errors import FailedPrecondition
 
 
 class DeploymentPlanner:
@@ -129,9 +117,12 @@ class DeploymentPlanner:
         self._informed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
-        self._stack = self._current_stack()
+        self._stack = current_stack(reader, request, self._what)
+        self._is_retry = is_retry(self._stack, request)
         self._team = owner_by_name(reader, Stack, self._spec.name)
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0, self._team)
+        self._undeclared = undeclared_services(reader, self._result.stack_id, request, is_rollback=bool(restored))
+        self._pruned = [service for service in self._undeclared if is_pruned(service, request)]
         self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
 
     def compute(self) -> Deployment:
@@ -161,7 +152,15 @@ class DeploymentPlanner:
         note_exit_differences(self._result, writes, self._request)
         self._handle_undeclared()
         check_policies(self._reader, (*self._result.creates, *self._result.updates), self._what)
-        self._write_stack()
+        write_stack(
+            self._reader,
+            self._stack,
+            self._request,
+            self._result,
+            restored=self._restored,
+            now_ms=self._now_ms,
+            what=self._what,
+        )
         # These updates are added after the stack is written, because they must not cause a new release.
         self._result.updates += [*self._same_spec_updates, *self._parts.confirmed_networks]
         if self._stack is not None:
@@ -211,8 +210,8 @@ class DeploymentPlanner:
         """Makes the written services wait for the migrations that are still running, and says so in the plan."""
         services = self._reader.find(Service, stack_id=self._result.stack_id)
         migrations = {service.id: service for service in running_migrations(self._reader, services)}
-        undeclared = [service for service in self._undeclared() if service.id in migrations]
-        pruned = set(map(name_of, filter(self._is_pruned, undeclared)))
+        undeclared = [service for service in self._undeclared if service.id in migrations]
+        pruned = {name_of(service) for service in undeclared if is_pruned(service, self._request)}
         changes = {change.id: change for change in self._result.changes}
         for item in (*self._result.creates, *self._result.updates, *self._same_spec_updates):
             if not isinstance(item, Service):
@@ -273,80 +272,8 @@ class DeploymentPlanner:
 
     def _context(self) -> RequestContext:
         secrets = {item.id: item for item in self._result.creates if isinstance(item, Secret)}
-        pruned = {service.spec.annotations.name for service in self._undeclared() if self._is_pruned(service)}
+        pruned = set(map(name_of, self._pruned))
         return RequestContext(self._now_ms, self._team, self._restored is not None, self._spec.name, secrets, pruned)
-
-    # ---- the stack itself ----------------------------------------------------------------------------
-
-    def _current_stack(self) -> Stack | None:
-        stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
-        if stack is not None and stack.pending_delete:
-            why = "it is being removed"
-            dependents = pruning.outside_dependents(self._reader, stack.id)
-            for kind in (Network, Secret, Config):
-                for item in self._reader.find(kind, stack_id=stack.id):
-                    if item.id in dependents:
-                        why += f", but {dependents[item.id]} still uses its {label_of(kind)} {name_of(item)}"
-                        raise FailedPrecondition(
-                            self._what, why, "remove that service or container, or let it use another one"
-                        )
-            raise FailedPrecondition(self._what, why, "wait until it is gone: orch stack ls")
-        release = stack.current.number if stack is not None else 0
-        if self._request.if_absent and stack is not None:
-            raise OutOfDate(self._what, "it exists already", "review the current release and try again")
-        if self._request.if_release and release != self._request.if_release:
-            reason = f"it is at release {release}, not {self._request.if_release}"
-            raise OutOfDate(self._what, reason, "review the current release and try again")
-        return stack
-
-    def _is_new_attempt(self, current: StackRelease) -> bool:
-        """Returns whether a deploy that changes nothing must still create a new release.
-
-        It must if the `current` release was given up, or if the deploy is atomic and that release has not succeeded.
-        """
-        if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
-            return True  # The current release has been given up.
-        return bool(self._request.atomic_timeout_ms) and not is_successful(current) and not self._is_retry
-
-    def _write_stack(self) -> None:
-        number = self._stack.current.number if self._stack else 0
-        if self._stack and not self._result.changed and not self._is_new_attempt(self._stack.current):
-            self._result.last_successful_release = (last_successful(self._stack) or StackRelease()).number
-            self._result.release = number
-            return
-        after = PendingState(self._reader)
-        for item in (*self._result.updates, *self._result.creates):
-            after.set(type(item), item.id, item)
-        release = snapshot(after, self._result.stack_id, self._spec.name)
-        if any(stack_size_problems(release.spec)):
-            reason = f"with what is no longer in the file, it exceeds {defaults.STACK_BYTES // defaults.MIB} MiB"
-            raise InvalidArgument(self._what, reason, "remove them with --prune, or split the stack")
-        release.number = number + 1
-        release.author = self._request.author
-        release.deployed_at_unix_ms = self._now_ms
-        release.source = self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else ""
-        if self._restored is not None:
-            release.restored_release = self._restored.number
-            release.request_id = self._request.request_id
-            release.message = f"rollback to release {self._restored.number}"
-        if self._request.renew_anonymous_volumes:
-            release.request_id = self._request.request_id  # A retry must not give the new volumes up too.
-        self._result.release = number + 1
-        if self._stack is None:
-            stack = Stack(id=self._result.stack_id, current=release, team=self._team)
-            stack.annotations.name = self._spec.name
-            self._result.creates.append(stack)
-            return
-        self._result.last_successful_release = (last_successful(self._stack, release) or StackRelease()).number
-        stack = copy_of(self._stack)
-        if self._request.atomic_timeout_ms and self._result.last_successful_release:
-            release.request_id = self._request.request_id
-            release.atomic.fallback_release = self._result.last_successful_release
-            release.atomic.deadline_unix_ms = self._now_ms + self._request.atomic_timeout_ms
-        if self._restored is not None and stack.current.atomic.HasField("failure"):
-            stack.current.atomic.warnings.extend(self._result.warnings[:_STORED_WARNINGS])
-        push_release(self._reader, stack, release)
-        self._result.updates.append(stack)
 
     # ---- services ------------------------------------------------------------------------------------
 
@@ -488,15 +415,8 @@ class DeploymentPlanner:
         They are created stopped if the stack is stopped, or if the deploy prunes a stopped service, because a new
         service may be that service under another name.
         """
-        pruned = filter(self._is_pruned, self._undeclared())
-        since_ms = max((service.stopped_since_unix_ms for service in pruned), default=0)
+        since_ms = max((service.stopped_since_unix_ms for service in self._pruned), default=0)
         return since_ms or (self._stack or Stack()).stopped_since_unix_ms
-
-    @property
-    def _is_retry(self) -> bool:
-        """Whether this request is a retry of the rollback or atomic deploy that created the current release."""
-        request_id = self._request.request_id
-        return bool(request_id and self._stack and self._stack.current.request_id == request_id)
 
     @cached_property
     def _one_shots(self) -> set[str]:
@@ -575,7 +495,7 @@ class DeploymentPlanner:
     @cached_property
     def _has_pending_removal(self) -> bool:
         """Whether an earlier deploy has pruned a service that still runs, and that this one does not take back."""
-        return any(service.is_pending_removal for service in self._undeclared())
+        return any(service.is_pending_removal for service in self._undeclared)
 
     def _review(self, edited: Service) -> None:
         """Handles the problems that a service had before this deploy, and that the deploy does not resolve.
@@ -610,41 +530,17 @@ class DeploymentPlanner:
 
     # ---- objects missing from the file ---------------------------------------------------------------
 
-    def _undeclared(self) -> list[Service]:
-        desired = {spec.annotations.name for spec in self._spec.services}
-        undeclared = []
-        for service in self._reader.find(Service, stack_id=self._result.stack_id):
-            if name_of(service) in desired or not is_declared(service):
-                continue
-            if self._restored and is_standalone(service):
-                continue  # No release lists standalone containers, so every rollback would otherwise prune them.
-            undeclared.append(service)
-        return undeclared
-
-    def _is_pruned(self, undeclared: Service) -> bool:
-        if undeclared.is_pending_removal:
-            return True
-        return self._request.prune and name_of(undeclared) not in self._request.inactive_services
-
-    def _kept_warning(self, name: str) -> str:
-        if name in self._request.inactive_services:
-            return f"service {name} is in no active profile and keeps running: `orch service rm {name}` removes it"
-        return f"service {name} is not in the file and keeps running: --prune removes it"
-
     def _handle_undeclared(self) -> None:
         if self._stack is None:
             return
         kept: set[str] = set()
-        pruned: list[Service] = []
-        for service in self._undeclared():
-            if self._is_pruned(service):
-                pruned.append(service)
-            else:
+        for service in self._undeclared:
+            if not is_pruned(service, self._request):
                 kept.add(service.id)
-                self._result.warnings.append(self._kept_warning(name_of(service)))
+                self._result.warnings.append(kept_warning(name_of(service), self._request))
                 if name_of(service) not in self._request.inactive_services:
                     refuse_two_writers(service, self._result.creates, self._what)
-        prune_services(self._reader, self._stack, pruned, self._result, self._now_ms)
+        prune_services(self._reader, self._stack, self._pruned, self._result, self._now_ms)
         if self._request.prune:
             self._parts.prune(kept)
         else:
