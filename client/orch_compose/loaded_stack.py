@@ -6,16 +6,13 @@ The class has its own module so that code which only passes it around need not i
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.nodes import Mark
 from orch_compose.syntax.report import Problem
 from orch_model.builds.spec import Build
 from orch_proto.specs_pb2 import StackSpec, VolumeSpec
-
-#: The start of the key of a volume that replaces a writable relative directory, such as ``dir.data`` for ``./data``.
-DIRECTORY_VOLUME_PREFIX: Final = "dir."
 
 
 class RelativeMount(NamedTuple):

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from orch_compose import project as projects
-from orch_compose.loaded_stack import DIRECTORY_VOLUME_PREFIX, LoadedStack
+from orch_compose.loaded_stack import LoadedStack
 from orch_compose.predefined import listed, warn_about_ignored
 from orch_compose.project import ReadFile
 from orch_compose.service.build import build_secret_keys
@@ -30,6 +30,7 @@ from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
 from orch_compose.syntax.report import ComposeError, Origin, Problem, Report
 from orch_compose.syntax.view import MappingView
+from orch_model.labels import DIRECTORY_VOLUME_PREFIX
 from orch_model.services.default_restart import has_route_or_port
 from orch_model.templates.placeholders import has_placeholder
 from orch_model.volumes.protection import has_policy

@@ -16,6 +16,8 @@ KEPT_FOR_ROLLBACK: Final = "kept-for-rollback"
 SHIPPED_LABEL: Final = "orch.shipped-from"
 #: Marks the mount of a volume that replaces a writable relative directory. The value is the path, such as ``./data``.
 DIRECTORY_LABEL: Final = "orch.directory"
+#: The start of the key of such a volume, such as ``dir.data`` for ``./data``.
+DIRECTORY_VOLUME_PREFIX: Final = "dir."
 #: Names the stack of an object, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Final
 
-from orch_compose.loaded_stack import DIRECTORY_VOLUME_PREFIX, LoadedStack, RelativeMount
+from orch_compose.loaded_stack import LoadedStack, RelativeMount
+from orch_model.labels import DIRECTORY_VOLUME_PREFIX
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, Mount
 

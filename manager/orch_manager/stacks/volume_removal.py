@@ -11,7 +11,7 @@ from orch_manager.state.volumes.copies import LOST, copies_of, node_name
 from orch_manager.state.volumes.stacks import declarations
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import describe_owner
-from orch_model.labels import NAMESPACE_LABEL
+from orch_model.labels import DIRECTORY_VOLUME_PREFIX, NAMESPACE_LABEL
 from orch_model.services.releases import restorable_specs
 from orch_model.volumes.anonymous import creator_key
 from orch_model.volumes.copies import copy_state, is_from_before_restore, must_keep, restored_name
@@ -64,7 +64,12 @@ class _Rules:
         concerned = [node_id for node_id, copy in copies.items() if is_on_record or _creator(copy) == self._name]
         if not concerned:
             return
-        reason = self._use_reason(volume) or self._origin_reason(volume, copies) or self._data_reason(volume, copies)
+        reason = (
+            self._use_reason(volume)
+            or self._origin_reason(volume, copies)
+            or self._data_reason(volume, copies)
+            or self._directory_reason(volume)
+        )
         for node_id in concerned:
             entry = StackVolume(name=volume, node_id=node_id, node=node_name(self._reader, node_id), keep_reason=reason)
             if not reason and copies[node_id].is_unseen:
@@ -136,6 +141,16 @@ class _Rules:
             if must_keep(copy.state) or copy.is_kept:
                 state = f" ({copy_state(copy)})" if must_keep(copy.state) else ""
                 return f"its copy on {node}{state} may have data that no other has; see `orch status`"
+        return ""
+
+    def _directory_reason(self, volume: str) -> str:
+        """Returns why a volume that replaces a writable directory is kept, or "" for any other volume.
+
+        ``docker compose down --volumes`` keeps ``./data``, so nobody expects that command to delete it. The name
+        decides, because a volume that was imported or restored has no label that says what it replaces.
+        """
+        if volume.startswith(f"{self._name}_{DIRECTORY_VOLUME_PREFIX}"):
+            return f"it replaces a mounted directory; to delete it, run `orch volume rm {volume}`"
         return ""
 
 

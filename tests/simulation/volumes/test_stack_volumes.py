@@ -71,6 +71,18 @@ async def test_own_volumes_go_and_external_ones_stay(cluster: SimulatedCluster) 
 
 
 @simulated
+async def test_the_volume_of_a_directory_stays(cluster: SimulatedCluster) -> None:
+    """``docker compose down --volumes`` keeps ``./data``. That still holds when the stack is gone."""
+    await deploy(cluster, "app", "app_dir.data", "app_work_dir.old")
+    reason = "it replaces a mounted directory; to delete it, run `orch volume rm app_dir.data`"
+    assert await decisions(cluster) == {"app_dir.data": reason, "app_work_dir.old": ""}
+    await remove(cluster)
+    assert await delete(cluster) == ["app_work_dir.old"]
+    assert (await decisions(cluster))["app_dir.data"] == reason
+    assert copies(cluster, "app_dir.data")
+
+
+@simulated
 async def test_a_volume_that_another_service_mounts_stays(cluster: SimulatedCluster) -> None:
     """That service may arrive after the question, have no task, or need it only for a rollback."""
     await deploy(cluster, "app", "app_data")

@@ -8,14 +8,13 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error, note, print_error, warn
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error, note, print_error
 from orch_cli.handler import CommandHandler
 from orch_cli.options.stack_files import add_lookup_options, stack_names
 from orch_cli.output.listing import table_lines
 from orch_cli.output.plan import change_lines
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_cli.questions import add_yes_option
-from orch_compose.loaded_stack import DIRECTORY_VOLUME_PREFIX
 from orch_model.volumes.policies import SLOT
 from orch_proto.control_pb2 import StackVolume
 from orch_support.text import counted
@@ -89,12 +88,10 @@ async def _agree_on_volumes(
     if copies:
         rows = [[copy.name, copy.node, _action(copy)] for copy in copies]
         print(*table_lines(["VOLUME", "NODE", "ACTION"], rows), sep="\n", flush=True)
-    deleted = {copy.name for copy in copies if not copy.keep_reason and not copy.obstacle}
-    if directories := sorted(name for name in deleted if f"_{DIRECTORY_VOLUME_PREFIX}" in name):
-        warn(f"unlike Compose, this deletes the data of mounted directories: {', '.join(directories)}")
     if is_agreed:
         return volumes
-    question = f"Remove {', '.join(stacks)}, and delete the data of {counted(len(deleted), 'volume')}?"
+    count = len({copy.name for copy in copies if not copy.keep_reason and not copy.obstacle})
+    question = f"Remove {', '.join(stacks)}, and delete the data of {counted(count, 'volume')}?"
     if not waiter.ask(question, "nothing was removed", "--volumes deletes data"):
         raise CliError("nothing was removed")
     return volumes

@@ -49,7 +49,8 @@ def file(trio: Playground) -> Iterator[Path]:
     for each in (data, data / "rows"):
         os.chown(each, 70, 71)
     yield path
-    trio.orch("stack", "rm", "--volumes", "--yes", "depot", ok=False)
+    trio.orch("stack", "rm", "depot", ok=False)
+    trio.orch("volume", "rm", "depot_dir.data", ok=False)
 
 
 def environment(trio: Playground) -> dict[str, str]:
@@ -93,18 +94,18 @@ def test_a_directory_is_filled_once_and_shared(trio: Playground, file: Path) -> 
         assert "warning" not in unchanged.stderr
         (file.parent / "data/rows").write_text("LOCAL")
         assert "local edits in ./data were not shipped" in deploy().stderr
-        member("stack", "rm", "depot")
+        removal = trio.orch("stack", "rm", "--volumes", "--yes", "depot").stdout
+        assert "to delete it, run `orch volume rm depot_dir.data`" in removal
+        assert "depot" not in trio.orch("volume", "prune").stdout
         assert "the data in volume depot_dir.data is reused" in deploy().stderr
         assert member("exec", "depot_web", "cat", "/data/rows").stdout == "local remote"
 
         file.write_text(STACK.replace("./data:/data", "./data:/data:ro"))
         deploy()
         assert member("exec", "depot_web", "cat", "/data/rows").stdout == "LOCAL"
-        refusal = trio.orch("stack", "rm", "--volumes", "depot", ok=False).stderr
-        assert (
-            "unlike Compose, this deletes the data of mounted directories: depot_dir.cache, depot_dir.data" in refusal
-        )
-        trio.orch("stack", "rm", "--volumes", "--yes", "depot")
+        member("stack", "rm", "depot")
+        trio.orch("volume", "rm", "depot_dir.data", "depot_dir.cache")
+        assert "depot" not in trio.orch("volume", "ls").stdout
 
 
 @contextmanager
