@@ -76,11 +76,6 @@ class TerminalBuildProgress:
                 step.duration_s = event.elapsed_s
                 step.outcome = kind
 
-    def forget_steps(self) -> None:
-        """Removes the steps from the display, so that it ends with only the build's warnings."""
-        with self._lock:
-            self._steps.clear()
-
     def close(self) -> None:
         """Stops redrawing, draws the final state of the build, and prints the output of the failed steps."""
         if self._draw_thread is None:
@@ -115,13 +110,11 @@ class TerminalBuildProgress:
         lines += [f" => {note}"[:width] for note in notes if note]
         if not is_last:
             lines = lines[-max(rows - 2, 1) :]
-        if self._steps or not is_last:
-            lines.insert(0, head)
         write_control(self._stream, _WRAP_OFF)
-        redraw(self._stream, self._drawn, lines)
+        redraw(self._stream, self._drawn, (head, *lines))
         write_control(self._stream, _WRAP_ON)
         self._stream.flush()
-        self._drawn = len(lines)
+        self._drawn = len(lines) + 1
 
 
 def _printable(text: str) -> str:

@@ -17,8 +17,6 @@ from orch_cli.output.transfers import TransferDisplay
 from orch_model.builds.git_checkout import without_credentials
 
 _FAILURE_LINES: Final = 200
-#: The line of a step that is quicker than this is held back, because even a cached build has such steps, like FROM.
-_QUICK_STEP_S: Final = 1.0
 
 
 @contextmanager
@@ -46,18 +44,12 @@ class BriefBuildLog:
     def __init__(self, interval_s: float = HEARTBEAT_INTERVAL_S) -> None:
         self._titles: dict[int, str] = {}
         self._output: dict[int, deque[BuildEvent]] = {}
-        self._held_lines: list[str] = []
         self._closed = threading.Event()
         threading.Thread(target=self._name_running_steps, args=(interval_s,), daemon=True).start()
 
     def close(self) -> None:
-        """Prints the remaining lines, and stops the thread that reports which steps are still running."""
+        """Stops the thread that reports which steps are still running."""
         self._closed.set()
-        self._print_held_lines()
-
-    def forget_steps(self) -> None:
-        """Drops the lines of the quick steps that have not been printed yet."""
-        self._held_lines.clear()
 
     def show(self, event: BuildEvent) -> None:
         """Handles a build event. A step's title and output are buffered until the step ends."""
@@ -70,20 +62,13 @@ class BriefBuildLog:
             title = f"#{step} {self._titles.pop(step, '')}"
             output = self._output.pop(step, ())
             if event.kind is BuildEventKind.FAILED:
-                self._print_held_lines()
                 _print_line(title)
                 for each in (*output, event):
                     _print_event(each)
             elif event.kind is BuildEventKind.DONE:
-                self._held_lines.append(f"{title} ({event.elapsed_s:.1f}s)")
-                if event.elapsed_s >= _QUICK_STEP_S:
-                    self._print_held_lines()
+                _print_line(f"{title} ({event.elapsed_s:.1f}s)")
         else:
             _print_event(event)
-
-    def _print_held_lines(self) -> None:
-        while self._held_lines:
-            _print_line(self._held_lines.pop(0))
 
     def _name_running_steps(self, interval_s: float) -> None:
         while not self._closed.wait(interval_s):
@@ -96,8 +81,8 @@ class BriefBuildLog:
 class StackBuildDisplay:
     """Shows on standard error how a stack's images are built and delivered to the nodes.
 
-    It displays the reports of `orch.Images.build_and_deliver`. With `is_brief`, each build is shown as a
-    `BriefBuildLog`, which omits the output of successful steps. An unchanged build leaves only its first line.
+    It displays the reports of `orch.Stacks.deploy`. With `is_brief`, each build is shown as a
+    `BriefBuildLog`, which omits the output of successful steps.
     """
 
     def __init__(self, *, is_brief: bool = False) -> None:
@@ -116,8 +101,6 @@ class StackBuildDisplay:
                     self._log = TerminalBuildProgress(sys.stderr)
             case BuildStatus():
                 if self._log:
-                    if progress.is_unchanged:
-                        self._log.forget_steps()
                     self._log.close()
                 self._transfers = TransferDisplay(sys.stderr)  # A new display counts the elapsed time from zero.
             case BuildEvent() if self._log:

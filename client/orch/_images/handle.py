@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
 from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 from typing import BinaryIO, Final
@@ -18,8 +18,7 @@ from orch._builds.transports import local_transport, run_through_manager
 from orch._connection.connection import Connection
 from orch._connection.reconnect import repeating
 from orch._images.delivery import DeliveryResult, current_image, deliver, inspect_call, source_of
-from orch._images.stack_builds import BuildStatus, plan_builds, run_builds
-from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
+from orch._images.transfer import OnProgress, outputs, transfer
 from orch._node_calls import NodeResult, call_nodes
 from orch_model.access.image_scope import ImageScope
 from orch_model.builds.events import BuildEvent, BuildEventKind
@@ -354,28 +353,6 @@ class Images:
             with local_transport(socket) if socket else nullcontext() as local:
                 transport = local or partial(run_through_manager, self._connection, node)
                 return await run_to_end(build, opened, transport, JoinedProgress(on_event))
-
-    async def build_and_deliver(
-        self,
-        builds: Sequence[Build],
-        *,
-        on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
-    ) -> None:
-        """Builds images through the build cache, and copies each of them to the ready nodes that lack it.
-
-        Builds run in dependency order, as given by their Dockerfiles and named contexts, and each uses exactly the
-        images that the earlier builds have produced. If a delivery to a node fails, the node fetches the image later,
-        when a task needs it.
-
-        Args:
-            builds: the builds, for example those of a stack file. If several name the same image, the first is used.
-            on_progress: called with the progress of the builds and deliveries.
-
-        Raises:
-            OrchError: a build failed, with one of the errors of `build`.
-        """
-        ordered = await plan_builds(self._connection, builds)
-        await run_builds(self._connection, ordered, self.build, on_progress)
 
 
 def _located(image: calls.ImageSummary, response: NodeResponse) -> calls.ImageSummary:

@@ -33,8 +33,6 @@ class BuildStatus:
     build: Build
     #: False if the build is starting, before its first event. True after its last event, whether or not it succeeded.
     has_ended: bool
-    #: Whether the build has ended with one of its `Build.previous_images`.
-    is_unchanged: bool = False
 
 
 async def plan_builds(connection: Connection, builds: Sequence[Build]) -> list[OrderedBuild]:
@@ -78,12 +76,10 @@ async def run_builds(
         bases = await _outside_bases(connection, each) | {base: image_ids[base] for base in each.bases.values()}
         labels = {base_label(build.image, base): image_id for base, image_id in bases.items()}
         report(BuildStatus(build, has_ended=False))
-        is_unchanged = False
         try:
             result = await run(replace(each.pinned(image_ids), labels={**build.labels, **labels}), on_event=on_progress)
-            is_unchanged = result.image_id in build.previous_images
         finally:
-            report(BuildStatus(build, has_ended=True, is_unchanged=is_unchanged))
+            report(BuildStatus(build, has_ended=True))
         image_ids[build.image] = result.image_id
         await deliver(connection, build.image, result.image_id, "", report)
 

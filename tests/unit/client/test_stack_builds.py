@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import orch
+from orch._images.stack_builds import plan_builds, run_builds
 from orch._stack_preparation import built_references
 from support.cli.fake_control import FakeControl, serving
 
@@ -38,7 +39,8 @@ def build(directory: Path, text: str, fake: FakeControl, *existing: str) -> list
 
     async def main() -> None:
         async with serving(directory, fake) as host, orch.connect(host, on_notice=notices.append) as cluster:
-            await cluster.images.build_and_deliver(load(directory, text).builds)
+            ordered = await plan_builds(cluster._connection, load(directory, text).builds)
+            await run_builds(cluster._connection, ordered, cluster.images.build, None)
 
     asyncio.run(main())
     return [notice.what for notice in notices]

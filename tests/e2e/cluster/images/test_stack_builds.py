@@ -41,7 +41,7 @@ def project(trio: Playground, tmp_path: Path) -> Iterator[Path]:
 
 def assert_unchanged(result: Result) -> None:
     assert "Nothing to change" in result.stdout, result
-    assert [line.split()[0] for line in result.stderr.splitlines()] == ["Building"], result.stderr
+    assert not any(step in result.stderr for step in ("RUN", "COPY")), result.stderr
 
 
 def test_only_a_changed_build_restarts(trio: Playground, project: Path, tmp_path: Path) -> None:

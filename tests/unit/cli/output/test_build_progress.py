@@ -39,18 +39,6 @@ def test_a_terminal_shows_each_step_once(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "\x1b[2J" not in stream.getvalue()
 
 
-def test_an_unchanged_build_leaves_only_its_warnings() -> None:
-    """A deploy builds every time, so the steps would bury its changes."""
-    stream = io.StringIO()
-    progress = TerminalBuildProgress(stream)
-    for event in (*EVENTS[:2], EVENTS[-2]):
-        progress.show(event)
-    progress.forget_steps()
-    progress.close()
-    last_frame = stream.getvalue().rpartition("\x1b[?7l")[2]
-    assert re.sub(r"\x1b\[\??\d*[A-Zhl]", "", last_frame) == " => WARNING: beware\n"
-
-
 def test_rejected_build_draws_nothing() -> None:
     """Nothing is drawn if the build fails before its first event."""
     stream = io.StringIO()
