@@ -115,6 +115,8 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     """Returns the lines that ``orch plan`` prints: the changes, the placement of tasks, and the privileges."""
     lines = format_changes(response.changes)
     lines += [f"? service {each}: restarts if its build produces a new image" for each in response.built_services]
+    if response.built_services:
+        lines.append("  A plan does not build, so it counts these as changes; --no-build leaves them out")
     lines = lines or [f"Nothing would change in stack {name}"]
     for placement in response.placements:
         lines.append(f"  {placement.service_name}: {_summary(placement)}")

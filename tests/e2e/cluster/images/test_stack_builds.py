@@ -58,7 +58,12 @@ def test_only_a_changed_build_restarts(trio: Playground, project: Path, tmp_path
     (project / "page").write_text("two")
     plan = trio.orch("plan", str(project / "stack.yml"), ok=False)
     changes = plan.stdout.partition("Differences from Docker Compose")[0]
-    assert (plan.status, changes) == (1, "? service mill_web: restarts if its build produces a new image\n")
+    assert plan.status == 1
+    assert changes.splitlines() == [
+        "? service mill_web: restarts if its build produces a new image",
+        "  A plan does not build, so it counts these as changes; --no-build leaves them out",
+    ]
+    assert "Nothing would change" in trio.orch("plan", "--no-build", str(project / "stack.yml")).stdout
     (checkout / "stack.yml").write_text(STACK + "    environment: [NEW=1]\n")
     assert "NEW" in trio.orch("plan", str(checkout / "stack.yml"), ok=False).stdout
     assert "COPY page" in deploy().stderr
