@@ -168,7 +168,7 @@ class Stacks(Objects[Stack]):
             await wait_for_names_and_ports(self._connection, spec.services, timeout_s, spec.name)
             plan = await prepared.ask_for_plan()
             confirm = confirm_early(request, plan.grants, confirm)
-            uploads = await replacement.confirm_uploads(self._connection, plan, confirm_uploads)
+            uploads = await replacement.confirm_uploads(plan, confirm_uploads)
         builds = await with_previous_images(self._connection, spec.name, prepared.builds)
         await run_builds(self._connection, builds, Images(self._connection).build, on_build)
         await replacement.upload(self._connection, uploads, on_build)

@@ -637,6 +637,7 @@ class PlanStackResponse(_message.Message):
     GRANTS_FIELD_NUMBER: _builtins.int
     RESTORED_RELEASE_FIELD_NUMBER: _builtins.int
     BUILT_SERVICES_FIELD_NUMBER: _builtins.int
+    DIRECTORY_VOLUMES_FIELD_NUMBER: _builtins.int
     restored_release: _builtins.int
     """Rollbacks only: the release that would be restored."""
     @_builtins.property
@@ -653,6 +654,10 @@ class PlanStackResponse(_message.Message):
         whatever `changes` says. The client sets this field.
         """
 
+    @_builtins.property
+    def directory_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumePlacement]:
+        """The volumes that replace writable directories and have no data yet. The client fills them before the deploy."""
+
     def __init__(
         self,
         *,
@@ -662,14 +667,44 @@ class PlanStackResponse(_message.Message):
         grants: _abc.Iterable[Global___Grant] | None = ...,
         restored_release: _builtins.int = ...,
         built_services: _abc.Iterable[_builtins.str] | None = ...,
+        directory_volumes: _abc.Iterable[Global___VolumePlacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_services", b"built_services", "changes", b"changes", "grants", b"grants", "placements", b"placements", "restored_release", b"restored_release", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_services", b"built_services", "changes", b"changes", "directory_volumes", b"directory_volumes", "grants", b"grants", "placements", b"placements", "restored_release", b"restored_release", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PlanStackResponse: _TypeAlias = PlanStackResponse  # noqa: Y015
+
+@_typing.final
+class VolumePlacement(_message.Message):
+    """The node on which the scheduler would create a volume."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    node: _builtins.str
+    """The node's host name, or its ID if that is ambiguous. It is empty if no node suits the volume's services."""
+    explanation: _builtins.str
+    """Why no node suits them."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        node: _builtins.str = ...,
+        explanation: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "node", b"node", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumePlacement: _TypeAlias = VolumePlacement  # noqa: Y015
 
 @_typing.final
 class SetStackStoppedRequest(_message.Message):

@@ -61,14 +61,11 @@ class Replacement:
                 change.change = CHANGE_KIND_CREATE  # The leader takes a volume that was just filled for an old one.
 
     async def confirm_uploads(
-        self,
-        connection: Connection,
-        plan: PlanStackResponse,
-        confirm: Callable[[Sequence[DirectoryUpload]], bool] | None,
+        self, plan: PlanStackResponse, confirm: Callable[[Sequence[DirectoryUpload]], bool] | None
     ) -> list[DirectoryUpload]:
         """Returns the uploads that create the new volumes, once `confirm` has accepted those that are not empty."""
         spec = self.stack.spec
-        planned = await filling.plan_uploads(connection, spec, self.new_volumes, self.copies, plan.placements)
+        planned = [filling.planned_upload(volume, path, plan) for volume, path in self.new_volumes.items()]
         uploads = [await filling.measured(upload) for upload in planned]
         with_files = [upload for upload in uploads if upload.size_bytes is not None]
         if with_files and confirm is not None and not confirm(with_files):
@@ -186,7 +183,8 @@ def _describe_volume(
     for service in stack.spec.services:
         if service.annotations.name in services:
             result.differences.append((service.annotations.name, text))
-            if filling.runs_on_every_node(service) or service.task.placement.ignore_volume_location:
+            is_global = service.mode.WhichOneof("mode") in ("global", "global_job")
+            if is_global or service.task.placement.ignore_volume_location:
                 apart = f"On other nodes, its tasks do not share {path}: each node has a volume that starts empty."
                 result.differences.append((service.annotations.name, apart))
     if name in result.new_volumes:

@@ -17,7 +17,7 @@ from orch_manager.releases.pods import steered_service
 from orch_manager.scheduling.filters import Requirements, explain, first_rejection
 from orch_manager.scheduling.nodes import NodeSet
 from orch_manager.scheduling.placement import Placement, place
-from orch_manager.scheduling.pods import place_pod
+from orch_manager.scheduling.pods import choose_node, place_pod
 from orch_manager.state import task_states
 from orch_manager.state.pods import pod_services
 from orch_manager.state.volumes.anonymous import with_replica_volumes
@@ -255,6 +255,9 @@ class DryRun:
         for service_id in self._pods:
             for task in reader.find(Task, service_id=service_id):
                 self._old_ids[task.service_id, slot_of(task)].append(task.id)
+        #: After `plans`, the placement of each service's first new task that found a node, by service ID. If none
+        #: did, it is the last attempt. A service without new tasks has no entry.
+        self.first_placements: dict[str, Placement] = {}
         self._rollouts: dict[str, _Rollout] = {}
         for service_id in service_ids:
             service = services[service_id]
@@ -275,6 +278,9 @@ class DryRun:
             placements += place(alone, self._nodes, self._now_ms).placements
             moving = set()
             for placement in placements:
+                earlier = self.first_placements.get(placement.task.service_id)
+                if earlier is None or not earlier.node_id:
+                    self.first_placements[placement.task.service_id] = placement
                 if self._rollouts[placement.task.service_id].record(placement):
                     moving.add(placement.task.service_id)
             if not moving and len(active) == len(self._rollouts):
@@ -296,6 +302,12 @@ class DryRun:
                     self._nodes.drop_task(task_id)
             placed |= {placement.task.id: placement for placement in place_pod(pod, self._nodes, self._now_ms)}
         return [placed[task.id] for task in pending]
+
+    def place_one_task(self, service: Service) -> Placement:
+        """Returns where a task of a service would run in place of its current ones, even if the deploy starts none."""
+        for task in self._after.find(Task, service_id=service.id):
+            self._nodes.drop_task(task.id)
+        return choose_node([_new_task(self._after, service, 1, self._now_ms)], self._nodes, self._now_ms)
 
     def plans(self) -> list[PlacementPlan]:
         """Runs the simulation. Returns a placement plan for each service whose tasks change or lack a node."""

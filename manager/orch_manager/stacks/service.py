@@ -26,6 +26,7 @@ from orch_manager.scheduling.data_safety.writes import data_warnings
 from orch_manager.stacks.anonymous_volumes import keep_from_now_on
 from orch_manager.stacks.compose_differences import note_cluster_differences
 from orch_manager.stacks.deploy import DeploymentPlanner
+from orch_manager.stacks.directory_volumes import place_directory_volumes
 from orch_manager.stacks.dry_run import DryRun
 from orch_manager.stacks.image_volumes import images_to_read, read_image_volumes
 from orch_manager.stacks.images import Pin, ResolvedImages, check_restorable, pins_of, resolve_images
@@ -51,7 +52,6 @@ from orch_proto.control_pb2 import (
     ApplyStackResponse,
     ChangeKind,
     ObjectChange,
-    PlacementPlan,
     PlanStackResponse,
     RemoveStackRequest,
     RemoveStackResponse,
@@ -174,9 +174,13 @@ class StackApi:
         deployment = self._compute(state, request, facts, restored)
         if restored is None:
             note_cluster_differences(deployment.changes, request.spec, len(state.all(Node)))
+        written = [*deployment.creates, *deployment.updates]
+        services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
+        now_ms = self._clock.unix_ms()
         return PlanStackResponse(
             changes=deployment.changes,
-            placements=self._dry_run(state, deployment),
+            placements=DryRun(state, written, services, now_ms).plans(),
+            directory_volumes=place_directory_volumes(state, written, services, now_ms),
             warnings=[*facts.warnings, *deployment.warnings],
             grants=deployment.grants,
             restored_release=restored.number if restored else 0,
@@ -396,8 +400,3 @@ class StackApi:
         written = [*deployment.updates, *deployment.creates]
         deployment.warnings = policy_warnings(reader, written) + deployment.warnings + data_warnings(reader, written)
         return deployment
-
-    def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:
-        services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
-        run = DryRun(reader, [*deployment.creates, *deployment.updates], services, self._clock.unix_ms())
-        return run.plans()

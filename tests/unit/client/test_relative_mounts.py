@@ -15,15 +15,10 @@ import pytest
 import orch
 from orch._relative_mounts import archive
 from orch._relative_mounts.classification import classify, volume_key, volume_name
-from orch._relative_mounts.filling import choose_node
 from orch._relative_mounts.local_files import FileChangedError
 from orch._relative_mounts.replacement import _replace
 from orch_model.volumes.drivers import VOLUME_NAME
-from orch_proto.control_pb2 import PlacementPlan
-from orch_proto.objects_pb2 import NODE_STATE_READY, Node
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, Mount
-from orch_rpc.errors import FailedPrecondition
 
 
 def load(project: Path, *mounts: str) -> orch.LoadedStack:
@@ -97,20 +92,6 @@ def test_volume_keys_are_readable_and_distinct(tmp_path: Path) -> None:
     assert keys[:2] == ["dir.data", "dir.a.b"]
     assert len(set(keys)) == len(keys)
     assert all(VOLUME_NAME.match(key) and len(key) < 64 for key in keys)
-
-
-def test_the_node_suits_services_without_tasks() -> None:
-    """Their constraints and their other volumes decide, although the plan places nothing."""
-    nodes = [Node(id=name) for name in "abc"]
-    for node in nodes:
-        node.status.state, node.spec.availability = NODE_STATE_READY, NODE_AVAILABILITY_ACTIVE
-    service = ServiceSpec()
-    service.task.placement.constraints.append("node.id != a")
-    service.task.container.mounts.add(source="other")
-    assert choose_node(VolumeSpec(), [service], nodes, set(), []).id == "b"
-    assert choose_node(VolumeSpec(), [service], nodes, {("other", "c")}, []).id == "c"
-    with pytest.raises(FailedPrecondition, match="too small"):
-        choose_node(VolumeSpec(), [service], nodes, set(), [PlacementPlan(unplaced=1, explanation="too small")])
 
 
 @pytest.fixture
