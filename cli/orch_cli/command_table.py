@@ -226,6 +226,14 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "rm": Subcommand("dns_zone:RM", "Remove a DNS zone and its credentials", aliases=("remove",)),
         },
     ),
+    "env": CommandGroup(
+        "Manage the variables that are stored with a stack, and fill ${NAME} in its file",
+        {
+            "set": Subcommand("env:SET", "Store variables with a stack, and release the change"),
+            "ls": Subcommand("env:LS", "List the variables of a stack, without their values", aliases=("list",)),
+            "rm": Subcommand("env:RM", "Remove stored variables, and release the change", aliases=("remove", "unset")),
+        },
+    ),
     "secret": CommandGroup(
         "Manage secrets",
         {

@@ -25,7 +25,7 @@ _WIDTH: Final = 100
 #: The entries under each heading of ``orch --help``: first the shortcuts for daily work, and then the groups.
 SECTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "Set up": ("cluster", "node", "context", "playground", "completion"),
-    "Deploy": ("deploy", "plan", "scale", "rollback", "down", "stack", "service", "rollout", "job"),
+    "Deploy": ("deploy", "plan", "scale", "rollback", "down", "env", "stack", "service", "rollout", "job"),
     "Inspect": ("status", "explain", "ls", "ps", "logs", "exec", "ui", "task", "route", "doctor", "system"),
     "Manage": (
         "secret", "config", "volume", "backup", "operation", "network", "dns-zone", "image", "builder",
@@ -55,6 +55,10 @@ EXAMPLES: Final[Mapping[str, Mapping[str, str]]] = {
     "stack down": {
         "Remove the stack of the current directory, and keep its volumes": "orch down",
         "Remove a stack and delete its volumes": "orch down --volumes shop",
+    },
+    "env set": {
+        "Change two variables, and restart the services that use them": "orch env set shop LOG_LEVEL=debug WORKERS=4",
+        "Store all variables of a file, so that deploys no longer need it": "orch env set shop --env-file .env",
     },
     "rollout status": {"Wait up to two minutes for an update": "orch rollout status --timeout 2m shop_web"},
     "rollout undo": {

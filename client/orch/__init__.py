@@ -40,7 +40,7 @@ from orch._relative_mounts.filling import DirectoryUpload
 from orch._routes import RouteReport, Routes
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
-from orch._stack_files import StackFileError, check_stack, load_stack
+from orch._stack_files import StackFileError, check_editable, check_stack, edit_stack, load_stack, stack_name
 from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
@@ -179,6 +179,7 @@ __all__ = [
     "WebUi",
     "WriteResult",
     "build_locally",
+    "check_editable",
     "check_stack",
     "choose_manager",
     "connect",
@@ -187,7 +188,9 @@ __all__ = [
     "container_spec",
     "default_host",
     "dial_stdio",
+    "edit_stack",
     "find_target",
     "load_stack",
     "repeat_if_out_of_date",
+    "stack_name",
 ]

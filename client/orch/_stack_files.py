@@ -6,16 +6,21 @@ YAML lazily, just as the command table imports commands lazily. This is the clie
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from types import ModuleType
 from typing import Any, BinaryIO
 
+from orch._connection.connection import Connection
 from orch_compose.loaded_stack import LoadedStack
+from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import ComposeError, Problem
-from orch_rpc.errors import InvalidArgument
+from orch_model.stored_variables import read_only_reason
+from orch_proto.control_pb2 import GetStackSourceRequest, GetStackSourceResponse
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, rpc_errors
 
 
 class StackFileError(InvalidArgument):
@@ -38,7 +43,8 @@ def load_stack(
 ) -> LoadedStack:
     """Loads a stack from files in the format of the Compose Specification. It needs no cluster.
 
-    You may change the result's ``spec`` before you pass it to `Stacks.deploy` or `Stacks.plan`.
+    The stack's stored variables are unknown without a cluster, so use `Stacks.load` for a stack that may have any. You
+    may change the result's ``spec`` before you pass it to `Stacks.deploy` or `Stacks.plan`.
 
     Args:
         *files: paths or open binary files, of which later files override earlier files. Relative paths inside the files
@@ -82,6 +88,97 @@ def check_stack(
         sources = loader.read_sources(files, name, profiles, env_files, environment)
         document, warnings = loader.check(sources)
     return document, warnings
+
+
+def stack_name(
+    *files: str | os.PathLike[str] | BinaryIO,
+    name: str = "",
+    profiles: Iterable[str] = (),
+    env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
+    environment: Mapping[str, str] | None = None,
+) -> tuple[str, NameSource]:
+    """Returns the name of the stack that some files define, and where that name comes from.
+
+    The arguments and errors are those of `load_stack`, but the files need only be valid YAML, and their variables may
+    be missing.
+    """
+    with _loader() as loader:
+        found: tuple[str, NameSource] = loader.name_of(
+            loader.read_sources(files, name, profiles, env_files, environment)
+        )
+    return found
+
+
+async def load_with_stored_variables(
+    connection: Connection,
+    files: Sequence[str | os.PathLike[str] | BinaryIO],
+    name: str = "",
+    profiles: Iterable[str] = (),
+    env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
+    environment: Mapping[str, str] | None = None,
+) -> LoadedStack:
+    """Implements `Stacks.load`."""
+    with _loader() as loader:
+        sources = await asyncio.to_thread(loader.read_sources, files, name, profiles, env_files, environment)
+        found_name, _ = await asyncio.to_thread(loader.name_of, sources)
+        stored = await read_source(connection, found_name, only_variables=True)
+        if stored.is_redacted and stored.source.stored_variables:
+            why = "it has stored variables, which a reader cannot see"
+            raise PermissionDenied(f"cannot load stack {found_name}", why, "use a context with the role deploy")
+        variables = dict(stored.source.stored_variables)
+        stack: LoadedStack = await asyncio.to_thread(loader.load, sources, stored_variables=variables)
+    return stack
+
+
+async def read_source(connection: Connection, name: str, *, only_variables: bool = False) -> GetStackSourceResponse:
+    """Implements `Stacks.source`. With `only_variables`, the result has only the stored variables."""
+    with rpc_errors(f"read the variables of the stack {name}"):
+        return await connection.control.GetStackSource(GetStackSourceRequest(name=name, only_variables=only_variables))
+
+
+def edit_stack(
+    source: GetStackSourceResponse,
+    *,
+    variables: Mapping[str, str] = {},
+    removed_variables: Collection[str] = (),
+    files: Mapping[str, str] = {},
+) -> LoadedStack:
+    """Loads a stack from its stored source with a change, for `Stacks.plan` and `Stacks.deploy`. It needs no checkout.
+
+    Unless the change affects them, services keep the images, replica counts, access rules, secrets, configs and shipped
+    files that they have now. Nothing is built.
+
+    Args:
+        source: the result of `Stacks.source`. If the stack does not exist yet, a deploy of the result creates it.
+        variables: the variables to store, by name.
+        removed_variables: the names of the stored variables to remove.
+        files: the new text of files of the source, by their path. For a new stack, these are its Compose files.
+
+    Raises:
+        FailedPrecondition: the stack has no complete source.
+        NotFound: a variable to remove is not stored.
+        PermissionDenied: `source` was read by a reader.
+        StackFileError: the stack is not valid after the change, for example because a required variable is missing.
+    """
+    check_editable(source, removed_variables)
+    with _loader() as loader:
+        stack: LoadedStack = loader.load_edited(
+            source, files=files, variables=variables, removed_variables=removed_variables
+        )
+    return stack
+
+
+def check_editable(source: GetStackSourceResponse, removed_variables: Collection[str] = ()) -> None:
+    """Raises the errors of `edit_stack` that do not depend on the stack's files."""
+    name = source.running.name
+    what = f"cannot change stack {name}"
+    if source.is_redacted:
+        raise PermissionDenied(what, "a reader cannot deploy", "use a context with the role deploy")
+    if reason := read_only_reason(source):
+        raise FailedPrecondition(what, *reason)
+    for variable in removed_variables:
+        if variable not in source.source.stored_variables:
+            raise NotFound(what, f"it has no stored variable {variable}", f"`orch env ls {name}` lists its variables")
 
 
 @contextmanager

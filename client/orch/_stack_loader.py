@@ -12,15 +12,19 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from orch._objects import require_lists
 from orch_compose import loader
+from orch_compose.editing import load_edited
 from orch_compose.loaded_stack import LoadedStack
 from orch_compose.loader import LoadOptions, SourceFile
 from orch_compose.predefined import is_dotenv_disabled, listed
 from orch_compose.sources import DOTENV, SourceReader
+from orch_compose.stack_name import NameSource
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.nodes import to_plain
 from orch_compose.syntax.report import Problem, Report
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument, NotFound
+
+__all__ = ["check", "load", "load_edited", "name_of", "read_sources"]
 
 File = str | os.PathLike[str] | BinaryIO
 _OWN_FILES: Final = ("stack.yml", "stack.yaml")
@@ -35,15 +39,20 @@ class StackSources(NamedTuple):
     options: LoadOptions
 
 
-def load(sources: StackSources, *, check_only: bool) -> LoadedStack:
-    """Runs the Compose loader on the files, and returns the stack for `load_stack`.
+def name_of(sources: StackSources) -> tuple[str, NameSource]:
+    """Returns the stack's name and where it comes from. Raises `ComposeError` if a file cannot be parsed."""
+    return loader.stack_name(sources.files, sources.options)
+
+
+def load(sources: StackSources, *, check_only: bool = False, stored_variables: Mapping[str, str] = {}) -> LoadedStack:
+    """Runs the Compose loader on the files, and returns the stack for `load_stack` or `Stacks.load`.
 
     Raises:
         ComposeError: the stack is not valid.
     """
     if check_only:
-        return loader.build_stack(loader.load_model(sources.files, sources.options), "", check_only=True)
-    return loader.load_stack(sources.files, sources.options)
+        return loader.build_stack(loader.load_model(sources.files, sources.options), check_only=True)
+    return loader.load_stack(sources.files, sources.options._replace(stored_variables=stored_variables))
 
 
 def check(sources: StackSources) -> tuple[dict[str, Any], tuple[Problem, ...]]:
@@ -53,7 +62,7 @@ def check(sources: StackSources) -> tuple[dict[str, Any], tuple[Problem, ...]]:
         ComposeError: the stack is not valid.
     """
     model = loader.load_model(sources.files, sources.options)
-    warnings = loader.build_stack(model, "", check_only=True).warnings
+    warnings = loader.build_stack(model, check_only=True).warnings
     plain = to_plain(model.root)
     assert isinstance(plain, dict)
     rest = {key: value for key, value in plain.items() if key not in ("name", "version")}
@@ -138,7 +147,7 @@ def _find_files(options: LoadOptions, report: Report) -> tuple[list[SourceFile],
     return [_read(default)], options
 
 
-def _variables(options: LoadOptions, report: Report) -> dict[str, str]:
+def _variables(options: LoadOptions, report: Report) -> Mapping[str, str]:
     reader = SourceReader(loader.read_from_disk, report)
     variables = reader.variables(options.directory, options.env_files, options.environment)
     report.raise_if_problems()
@@ -165,4 +174,4 @@ def _read(file: File, variable: str = "") -> SourceFile:
         raise InvalidArgument(f"cannot read {name}", error.strerror or str(error), advice) from error
     if len(data) > limit:
         raise InvalidArgument(f"{name} is too large", f"the limit is {limit} bytes", "split the stack")
-    return SourceFile(name, decode(data))
+    return SourceFile(name, decode(data), os.path.abspath(name) if isinstance(file, str | os.PathLike) else "")

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
@@ -16,7 +14,7 @@ from orch._relative_mounts.replacement import Replacement, replace_relative_moun
 from orch._relative_mounts.shipping import missing_images
 from orch._services import APPLY_TIMEOUT_S
 from orch._stack_apply import locating_refusals
-from orch._stack_files import load_stack
+from orch._stack_files import load_with_stored_variables
 from orch_compose.loaded_stack import LoadedStack
 from orch_model.access.image_scope import tagged_name
 from orch_model.access.privileges import PRIVILEGED
@@ -37,8 +35,6 @@ from orch_rpc.errors import (
     InvalidArgument,
     rpc_errors,
 )
-
-_SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
 
 
 @dataclass(frozen=True)
@@ -99,16 +95,18 @@ async def prepare_deploy(
         InvalidArgument: the stack is too large, or a mount or a Dockerfile cannot be used.
     """
     if not isinstance(stack, LoadedStack):
-        stack = await asyncio.to_thread(load_stack, stack)
+        stack = await load_with_stored_variables(connection, [stack])
         for warning in stack.warnings:
             connection.on_notice(Notice(str(warning)))
     replacement = await replace_relative_mounts(connection, stack if build else stack._replace(builds=()))
     stack = replacement.stack
     request.spec.CopyFrom(stack.spec)
-    request.source = stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept"
+    request.source.CopyFrom(stack.source)
+    if stack.edit is not None:
+        request.edit.CopyFrom(stack.edit)
+        request.resolve_image = "changed"
     request.inactive_services.extend(stack.inactive_services)
     request.may_finish.extend(stack.may_finish)
-    request.is_manual_change = stack.is_manual_change
     request.request_id = os.urandom(16).hex()
     _prefer_built_images(request.spec, stack.builds)
     if registry_auth:

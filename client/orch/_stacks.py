@@ -5,11 +5,11 @@ from __future__ import annotations
 import builtins
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, Literal
+from typing import BinaryIO, Final, Literal
 
 from orch._convergence.atomic import follow_atomic
 from orch._convergence.atomic_rollback import wait_for_atomic_rollback
@@ -49,6 +49,7 @@ from orch._stack_apply import (
     locating_refusals,
     not_granted,
 )
+from orch._stack_files import load_with_stored_variables, read_source
 from orch._stack_preparation import prepare_deploy
 from orch._stack_volumes import list_stack_volumes, remove_stack_volumes
 from orch._tasks.handle import Tasks
@@ -61,6 +62,7 @@ from orch_proto.control_pb2 import (
     ApplyStackRequest,
     DiffStackRequest,
     DiffStackResponse,
+    GetStackSourceResponse,
     Grant,
     ObjectChange,
     PlanStackResponse,
@@ -98,6 +100,32 @@ class Stacks(Objects[Stack]):
 
     _type = Stack
 
+    async def load(
+        self,
+        *files: str | os.PathLike[str] | BinaryIO,
+        name: str = "",
+        profiles: Iterable[str] = (),
+        env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
+        environment: Mapping[str, str] | None = None,
+    ) -> LoadedStack:
+        """Loads a stack like `load_stack`, and fills in the variables that are stored with it.
+
+        Stored variables take precedence over `environment` and `env_files`. The result's warnings name each variable
+        whose local value is ignored.
+
+        Raises:
+            PermissionDenied: the stack belongs to another team, or has stored variables and the caller is a reader.
+            StackFileError: the stack is not valid. `load_stack` lists the other errors.
+        """
+        return await load_with_stored_variables(self._connection, files, name, profiles, env_files, environment)
+
+    async def source(self, name: str) -> GetStackSourceResponse:
+        """Returns the files and variables of the stack's release that serves. Pass the result to `edit_stack`.
+
+        If no stack has exactly this name, the result's ``release`` is 0. A reader gets no values.
+        """
+        return await read_source(self._connection, name)
+
     async def deploy(
         self,
         stack: str | os.PathLike[str] | LoadedStack,
@@ -121,7 +149,8 @@ class Stacks(Objects[Stack]):
         needs the name or a port of a removed service, the deploy first waits until that service's tasks have stopped.
 
         Args:
-            stack: the path of a stack file, whose warnings are reported as notices, or the result of `load_stack`.
+            stack: the path of a stack file, whose warnings are reported as notices, or the result of `load`,
+                `load_stack` or `edit_stack`.
             prune: remove the stack's services, networks, secrets and configs that are not in the file. Services of
                 inactive profiles are kept.
             build: build the images of the services that have ``build``, through the build cache. Otherwise, the nodes

@@ -12,7 +12,11 @@ from orch_compose.stack_name import NameSource
 from orch_compose.syntax.nodes import Mark
 from orch_compose.syntax.report import Problem
 from orch_model.builds.spec import Build
-from orch_proto.specs_pb2 import StackSpec, VolumeSpec
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.volumes.drivers import LOCAL
+from orch_proto.control_pb2 import StackEdit
+from orch_proto.specs_pb2 import StackSource, StackSpec, VolumeSpec
+from orch_proto.types_pb2 import Annotations
 
 
 class RelativeMount(NamedTuple):
@@ -32,6 +36,16 @@ class RelativeMount(NamedTuple):
     mark: Mark
 
 
+class ContentOrigin(NamedTuple):
+    """Where a secret or config gets its content from, unless the stack file has that content."""
+
+    #: The path of a file, or the name of a variable after a ``$``.
+    location: str
+    #: The file and line, and the attribute path, of the key that says so.
+    mark: Mark
+    path: str
+
+
 class LoadedStack(NamedTuple):
     """The result of loading a stack's files: the specs to deploy, the images to build first, and any warnings."""
 
@@ -41,8 +55,8 @@ class LoadedStack(NamedTuple):
     builds: tuple[Build, ...]
     #: The problems that do not prevent a deploy.
     warnings: tuple[Problem, ...]
-    #: The original text of the stack's files, which is stored in the stack's release history.
-    source: str
+    #: The files as they were written and the variables that they used, which the release stores.
+    source: StackSource
     #: Where the stack's name came from, such as the command line or the directory name.
     name_source: NameSource
     #: The full names of the services whose profiles are not active. A deploy neither changes nor prunes them.
@@ -53,8 +67,10 @@ class LoadedStack(NamedTuple):
     #: The full names of the services that have no ``restart``, ``deploy``, route or published port. A deploy lets them
     #: finish when they exit with code 0.
     may_finish: tuple[str, ...] = ()
-    #: Whether the text comes from the web UI's editor. A later deploy of a stack file names the changes that it undoes.
-    is_manual_change: bool = False
+    #: Set if the stack was loaded from the source that its release has stored, by `orch.edit_stack`.
+    edit: StackEdit | None = None
+    #: The origins of the secrets and configs, by their names.
+    content_origins: Mapping[str, ContentOrigin] = {}
     #: The project directory, against which relative paths were resolved.
     directory: str = ""
     #: The mounts of files and directories on the client, which the nodes may not be able to see.
@@ -63,3 +79,8 @@ class LoadedStack(NamedTuple):
     directory_volumes: Mapping[str, VolumeSpec] = {}
     #: The directory that ``~`` stands for.
     home: str = ""
+
+    def directory_volume(self, key: str) -> VolumeSpec:
+        """Returns the spec of a directory's volume, with the settings that the stack file declares for it, if any."""
+        annotations = Annotations(name=f"{self.spec.name}_{key}", labels={NAMESPACE_LABEL: self.spec.name})
+        return self.directory_volumes.get(key, VolumeSpec(annotations=annotations, driver=LOCAL))

@@ -6,13 +6,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from orch_compose import project as projects
+from orch_compose.inputs import Inputs, ReadFile, project_path
 from orch_compose.loaded_stack import LoadedStack
 from orch_compose.predefined import listed, warn_about_ignored
-from orch_compose.project import ReadFile
 from orch_compose.service.build import build_secret_keys
 from orch_compose.service.pods import join_pods
 from orch_compose.service.relations import read_relations
@@ -26,15 +26,16 @@ from orch_compose.stack_name import (
     stack_name_problem,
 )
 from orch_compose.syntax.encoding import replace_invalid
-from orch_compose.syntax.interpolation import interpolate
+from orch_compose.syntax.interpolation import interpolate, layered
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
 from orch_compose.syntax.report import ComposeError, Origin, Problem, Report
 from orch_compose.syntax.view import MappingView
 from orch_model.labels import DIRECTORY_VOLUME_PREFIX
 from orch_model.services.default_restart import has_route_or_port
+from orch_model.stored_variables import hide_values
 from orch_model.templates.placeholders import has_placeholder
 from orch_model.volumes.protection import has_policy
-from orch_proto.specs_pb2 import StackSpec
+from orch_proto.specs_pb2 import StackFile, StackSource, StackSpec
 from orch_support.text import did_you_mean
 
 __all__ = [
@@ -46,6 +47,7 @@ __all__ = [
     "load_model",
     "load_stack",
     "read_from_disk",
+    "stack_name",
 ]
 
 
@@ -66,6 +68,11 @@ class Model(NamedTuple):
     origins: Mapping[Mark | None, list[Origin]]
     #: The keys of the secrets that are listed in any service's ``build.secrets``, including inactive services.
     build_secrets: frozenset[str]
+    #: Reads the files that the tree refers to, and records them and the variables for the release.
+    inputs: Inputs
+    #: The directory that ``~`` stands for.
+    home: str
+    profiles: frozenset[str]
 
 
 class LoadOptions(NamedTuple):
@@ -79,6 +86,8 @@ class LoadOptions(NamedTuple):
         env_files: The ``--env-file`` files in order. Defaults to ``.env`` in the base directory, if present.
         names_after_file: Whether the stack may be named after the first file, such as ``shop`` for ``shop.yml``.
         warnings: Warnings that the caller collected while finding the files. They are included in the result.
+        stored_variables: The variables that are stored with the stack. They take precedence over all others.
+        keeps_content: Whether secrets and configs keep their deployed content, unless a stored variable provides it.
     """
 
     directory: str
@@ -88,12 +97,43 @@ class LoadOptions(NamedTuple):
     env_files: tuple[SourceFile, ...] = ()
     names_after_file: bool = True
     warnings: tuple[Problem, ...] = ()
+    stored_variables: Mapping[str, str] = {}
+    keeps_content: bool = False
 
 
 def read_from_disk(path: str, limit: int) -> bytes:
     """Reads at most ``limit + 1`` bytes of a file. The extra byte lets the caller detect a file over the limit."""
     with open(path, "rb") as stream:
         return stream.read(limit + 1)
+
+
+def stack_name(
+    files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk
+) -> tuple[str, NameSource]:
+    """Returns a stack's name and where it comes from. Unlike the rest of the stack, it needs no stored variables.
+
+    Raises:
+        ComposeError: A file cannot be parsed, or the name is not valid.
+    """
+    report = Report()
+    raw, variables = _parse(files, options._replace(stored_variables={}), read_file, report)
+    found = _stack_name(raw, files[0].name, options, variables, report)
+    report.raise_if_problems()
+    return found
+
+
+def _parse(
+    files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile, report: Report
+) -> tuple[list[MapNode], Mapping[str, str]]:
+    """Returns the YAML trees of the files, and the client's variables, from its environment and its env files."""
+    reader = SourceReader(read_file, report)
+    stored = options.stored_variables
+    from_files = reader.env_file_variables(options.directory, options.env_files, layered(stored, options.environment))
+    raw = reader.parse_all(files)
+    report.raise_if_problems()
+    if not raw:
+        raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
+    return raw, {**from_files, **options.environment}
 
 
 def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> Model:
@@ -105,60 +145,90 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
         ComposeError: The stack is invalid. The error lists every problem found.
     """
     report = Report(warnings=list(options.warnings))
-    reader = SourceReader(read_file, report)
-    variables = reader.variables(options.directory, options.env_files, options.environment)
-    raw = reader.parse_all(files)
-    report.raise_if_problems()
-    if not raw:
-        raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
-    name, name_source = _stack_name(raw, files[0].name, options, variables, report)
-    variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
+    stored = options.stored_variables
+    raw, local = _parse(files, options, read_file, report)
+    name, name_source = _stack_name(raw, files[0].name, options, local, report)
+    variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **local, **stored}
     warn_about_ignored(variables, report)
     _warn_about_project_name(name, name_source, variables["COMPOSE_PROJECT_NAME"], files, report)
-    combined = reader.combine(raw, options.directory, variables)
+    if not options.keeps_content:
+        _warn_about_overridden(name, local, stored, report)
+    inputs = Inputs(read_file, options.directory, stored)
+    watched = inputs.watch(variables)
+    combined = SourceReader(inputs.read_file, report).combine(raw, options.directory, watched)
     merged, skipped = _active_services(combined, options.profiles, variables, report)
     report.raise_if_problems()
-    inactive = tuple(f"{name}_{key}" for key in skipped)
-    build_secrets = build_secret_keys(MappingView(combined, "", Report()))
     return Model(
         name,
         merged,
         options.directory,
-        variables,
+        watched,
         tuple(report.warnings),
         name_source,
-        inactive,
-        report.origins,
-        build_secrets,
+        inactive_services=tuple(f"{name}_{key}" for key in skipped),
+        origins=report.origins,
+        build_secrets=build_secret_keys(MappingView(combined, "", Report())),
+        inputs=inputs,
+        home=variables.get("HOME", ""),
+        profiles=options.profiles or frozenset(listed(variables, "COMPOSE_PROFILES")),
     )
+
+
+def _warn_about_overridden(stack: str, local: Mapping[str, str], stored: Mapping[str, str], report: Report) -> None:
+    for name in sorted(stored):
+        if local.get(name, stored[name]) != stored[name]:
+            advice = f"to change it, run `orch env set {stack} {name}=…`"
+            report.warn(None, name, "its local value is ignored", "the stack has a stored value", advice)
 
 
 def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:
     """Loads a stack's Compose files, and returns the specs to deploy with the images to build.
 
     Later files override earlier ones. `read_file` reads the files that they refer to, such as env files and secrets.
+    Errors and warnings do not quote stored variables.
 
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
     """
-    model = load_model(files, options, read_file)
-    return build_stack(model, "\n---\n".join(replace_invalid(file.text) for file in files), read_file)
+    values = options.stored_variables.values()
+    try:
+        model = load_model(files, options, read_file)
+        stack = build_stack(model, keeps_content=options.keeps_content)
+    except ComposeError as error:
+        raise ComposeError(_without_values(problem, values) for problem in error.problems) from None
+    written = []
+    for file in files:
+        path = project_path(file.path, options.directory) if file.path else replace_invalid(file.name)
+        written.append(StackFile(path=path, text=replace_invalid(file.text)))
+    warnings = tuple(_without_values(warning, values) for warning in stack.warnings)
+    return stack._replace(source=model.inputs.source(written, model.profiles), warnings=warnings)
 
 
-def build_stack(
-    model: Model, source: str, read_file: ReadFile = read_from_disk, *, check_only: bool = False
-) -> LoadedStack:
-    """Converts the merged YAML tree from `load_model` into the stack's specs and image builds.
+def _without_values(problem: Problem, values: Collection[str]) -> Problem:
+    what, why, hint = (hide_values(text, values) for text in (problem.what, problem.why, problem.hint))
+    return problem._replace(what=what, why=why, hint=hint)
 
-    `source` is the original text of the files, for the stack's history. With ``check_only``, a secret or config whose
-    content is unavailable causes a warning instead of an error, and the result must not be deployed.
+
+def build_stack(model: Model, *, check_only: bool = False, keeps_content: bool = False) -> LoadedStack:
+    """Converts the merged YAML tree from `load_model` into the stack's specs and image builds, without a source.
+
+    With ``check_only``, a secret or config whose content is unavailable causes a warning instead of an error, and the
+    result must not be deployed. `LoadOptions` explains ``keeps_content``.
 
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
     """
     report = Report(warnings=list(model.warnings), origins=dict(model.origins))
     root = MappingView(model.root, "", report)
-    project = projects.Project(model.name, model.directory, model.variables, read_file, report, check_only=check_only)
+    project = projects.Project(
+        model.name,
+        model.directory,
+        model.variables,
+        model.inputs,
+        report,
+        check_only=check_only,
+        keeps_content=keeps_content,
+    )
     project.build_secrets = {key: Report(origins=report.origins) for key in model.build_secrets}
     networks = projects.read_networks(root, project)
     volumes = projects.read_volumes(root, project)
@@ -194,11 +264,12 @@ def build_stack(
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
     _check_names(spec, report)
     report.raise_if_problems()
+    _list_kept(spec)
     return LoadedStack(
         spec,
         tuple(builds),
         tuple(report.warnings),
-        source,
+        StackSource(),
         model.name_source,
         model.inactive_services,
         route_marks=project.route_marks,
@@ -206,8 +277,18 @@ def build_stack(
         directory=model.directory,
         relative_mounts=tuple(project.relative_mounts),
         directory_volumes={key: volumes[key] for key in volumes if key.startswith(DIRECTORY_VOLUME_PREFIX)},
-        home=model.variables.get("HOME", ""),
+        home=model.home,
+        content_origins=project.content_origins,
     )
+
+
+def _list_kept(spec: StackSpec) -> None:
+    """Moves the secrets and configs whose data is the placeholder `KEPT_DATA` to the spec's lists of kept content."""
+    for items, kept in ((spec.secrets, spec.kept_secrets), (spec.configs, spec.kept_configs)):
+        for item in items:
+            if item.data == projects.KEPT_DATA:
+                item.ClearField("data")
+                kept.append(item.annotations.name)
 
 
 def _check_names(spec: StackSpec, report: Report) -> None:

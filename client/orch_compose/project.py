@@ -8,11 +8,12 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from orch_compose.loaded_stack import RelativeMount
+from orch_compose.inputs import Inputs
+from orch_compose.loaded_stack import ContentOrigin, RelativeMount
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Report
@@ -46,10 +47,6 @@ KEPT_DATA: Final = b"\xffkept"
 
 _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
-#: A function that takes a path and a size limit, and returns at most ``limit + 1`` bytes of the file, or raises
-#: OSError.
-ReadFile = Callable[[str, int], bytes]
-
 
 class Definition(NamedTuple):
     """A network, volume, secret or config that is declared at the top level of a stack file.
@@ -75,7 +72,7 @@ class Project:
     stack: str
     directory: str
     variables: Mapping[str, str]
-    read_file: ReadFile
+    inputs: Inputs
     report: Report
     networks: dict[str, Definition] = field(default_factory=dict)
     volumes: dict[str, Definition] = field(default_factory=dict)
@@ -100,6 +97,10 @@ class Project:
     used_volumes: set[str] = field(default_factory=set)
     #: Whether the stack is only being validated, in which case secrets and configs need not be available.
     check_only: bool = False
+    #: Whether the secrets and configs that come from a file, or from a variable that is not stored, get `KEPT_DATA`.
+    keeps_content: bool = False
+    #: See `LoadedStack.content_origins`.
+    content_origins: dict[str, ContentOrigin] = field(default_factory=dict)
     budget: Budget = field(default_factory=Budget)
 
     def path(self, text: str) -> str:
@@ -450,7 +451,8 @@ def _read_secret_or_config(
         what = "more than one source is given" if present else "no source is given"
         view.error(present[1] if present else "", what, "", f"set one of {', '.join(sources)} or external: true")
         return item, None
-    data = _read_source(view, present[0], project, limit, deferred)
+    with project.inputs.reading_content():
+        data = _read_source(view, present[0], item.name, project, limit, deferred)
     if data is not None and len(data) > limit:
         view.error(
             present[0],
@@ -462,19 +464,25 @@ def _read_secret_or_config(
     return item, data
 
 
-def _read_source(view: MappingView, source: str, project: Project, limit: int, deferred: Report | None) -> bytes | None:
+def _read_source(
+    view: MappingView, source: str, name: str, project: Project, limit: int, deferred: Report | None
+) -> bytes | None:
     text = view.text(source, empty=True)
     if text is None:
         return None
     if source == "content":
         return text.encode()
+    variables = project.variables_at(view.get(source))
+    if source == "environment" and text in variables and (project.inputs.is_stored(text) or not project.keeps_content):
+        return variables[text].encode("utf-8", "surrogateescape")
+    location = f"${text}" if source == "environment" else text
+    project.content_origins[name] = ContentOrigin(location, view.mark(source), view.where(source))
+    if project.keeps_content:
+        return KEPT_DATA
     unavailable = view.warn if project.check_only else MappingView(view.node, view.path, deferred or view.report).error
     if not text:
         unavailable(source, "the value is empty", "a deploy needs it")
     elif source == "environment":
-        variables = project.variables_at(view.get(source))
-        if text in variables:
-            return variables[text].encode("utf-8", "surrogateescape")
         unavailable(
             source,
             f"the variable {text} is not set",
@@ -484,7 +492,7 @@ def _read_source(view: MappingView, source: str, project: Project, limit: int, d
         )
     else:
         try:
-            return project.read_file(project.path(text), limit)
+            return project.inputs.read_file(project.path(text), limit)
         except OSError as error:
             hint = "a deploy needs it; paths are relative to the directory of the first file"
             unavailable(

@@ -13,15 +13,15 @@ from typing import Final, NamedTuple
 
 from orch_compose.check import check_file
 from orch_compose.extends import ExtendsResolver
+from orch_compose.inputs import ReadFile
 from orch_compose.merge import as_pairs, merge_files
 from orch_compose.paths import change_entries, each_item, each_named, rebase_project
-from orch_compose.project import ReadFile
 from orch_compose.renamed_keys import with_current_keys
 from orch_compose.replaced_access_rules import merge_with_warnings
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.dotenv import EnvFileError, parse_either_dialect
 from orch_compose.syntax.encoding import decode, valid_text
-from orch_compose.syntax.interpolation import interpolate
+from orch_compose.syntax.interpolation import interpolate, layered
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null, iter_scalars, to_plain
 from orch_compose.syntax.report import Cause, Report
 from orch_compose.syntax.view import MappingView
@@ -38,6 +38,8 @@ class SourceFile(NamedTuple):
 
     name: str
     text: str
+    #: The absolute path, if the text comes from a file on this machine.
+    path: str = ""
 
 
 class SourceReader:
@@ -73,11 +75,17 @@ class SourceReader:
 
     def variables(
         self, directory: str, env_files: Sequence[SourceFile], environment: Mapping[str, str]
-    ) -> dict[str, str]:
+    ) -> Mapping[str, str]:
         """Returns the variables for interpolation: those in the env files, overridden by `environment`.
 
         If `env_files` is empty, ``.env`` in `directory` is read if it exists.
         """
+        return layered(environment, self.env_file_variables(directory, env_files, environment))
+
+    def env_file_variables(
+        self, directory: str, env_files: Sequence[SourceFile], environment: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Returns only the variables in the env files. Their values may refer to those of `environment`."""
         values: dict[str, str] = {}
         for file in env_files or self._dotenv(directory):
             try:
@@ -86,7 +94,7 @@ class SourceReader:
                 self._report.error(Mark(file.name, error.line), "", error.what, "", error.hint)
                 continue
             values.update({name: value for name, value in read.items() if value is not None})
-        return {**values, **environment}
+        return values
 
     def combine(self, parsed: Sequence[MapNode], directory: str, variables: Mapping[str, str]) -> MapNode:
         """Interpolates, validates and merges the parsed files of one project into a single tree.

@@ -7,7 +7,7 @@ from itertools import filterfalse
 
 from orch_model.ingress.route_secrets import route_secrets
 from orch_model.services import effects
-from orch_model.services.releases import has_same_services, is_rollback, is_successful
+from orch_model.services.releases import is_rollback, is_same_step, is_successful
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_FAILED,
     ROLLOUT_PHASE_PAUSED,
@@ -31,7 +31,7 @@ def rollback_target(current: StackRelease, earlier: Sequence[StackRelease]) -> S
     if current.phase not in UNSUCCESSFUL:
         present = without_renewals(current)
         for release in successful:
-            if not has_same_services(without_renewals(release), present):
+            if not is_same_step(without_renewals(release), present):
                 return release
     return min(successful, key=lambda release: release.is_undone, default=None)
 
@@ -47,7 +47,7 @@ def offered_rollback(stack: Stack) -> int:
 
 def without_renewals(release: StackRelease) -> StackRelease:
     """Returns a copy of a release with placeholders for its routes' certificates and passwords, for comparisons."""
-    plain = StackRelease(spec=release.spec)
+    plain = StackRelease(spec=release.spec, variables_release=release.variables_release)
     for spec in plain.spec.services:
         for use in route_secrets(spec.endpoint.routes):
             use.refer_to("own", "own")

@@ -182,6 +182,7 @@ class ApplyStackRequest(_message.Message):
 
     SPEC_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    EDIT_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
     IF_RELEASE_FIELD_NUMBER: _builtins.int
@@ -193,12 +194,10 @@ class ApplyStackRequest(_message.Message):
     IF_ABSENT_FIELD_NUMBER: _builtins.int
     INACTIVE_SERVICES_FIELD_NUMBER: _builtins.int
     MAY_FINISH_FIELD_NUMBER: _builtins.int
-    IS_MANUAL_CHANGE_FIELD_NUMBER: _builtins.int
     LOGINS_FIELD_NUMBER: _builtins.int
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     RENEW_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
-    source: _builtins.str
     author: _builtins.str
     """Who deploys the stack. The manager sets this to the caller's name."""
     prune: _builtins.bool
@@ -215,8 +214,6 @@ class ApplyStackRequest(_message.Message):
     """If true and any Grant needs confirmation, the request changes nothing and returns only the grants."""
     if_absent: _builtins.bool
     """Apply only if the stack does not exist."""
-    is_manual_change: _builtins.bool
-    """Whether the spec comes from the web UI's editor. Its changes then count as made outside the stack file."""
     atomic_timeout_ms: _builtins.int
     """If not 0, the leader rolls the stack back if the release fails or takes longer than this."""
     force: _builtins.bool
@@ -225,6 +222,14 @@ class ApplyStackRequest(_message.Message):
     """Replace the tasks that have anonymous volumes, and give them new, empty ones."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
+    @_builtins.property
+    def source(self) -> _specs_pb2.StackSource:
+        """What `spec` was loaded from. Unless the request is an edit, its stored variables must be those of the stack."""
+
+    @_builtins.property
+    def edit(self) -> Global___StackEdit:
+        """Set if `spec` comes from a change to the stack's stored source, made with `orch env` or in the web UI."""
+
     @_builtins.property
     def images_to_build(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """PlanStack only: images that the deploy would build first. They are not looked up, and count as
@@ -257,7 +262,8 @@ class ApplyStackRequest(_message.Message):
         self,
         *,
         spec: _specs_pb2.StackSpec | None = ...,
-        source: _builtins.str = ...,
+        source: _specs_pb2.StackSource | None = ...,
+        edit: Global___StackEdit | None = ...,
         author: _builtins.str = ...,
         prune: _builtins.bool = ...,
         if_release: _builtins.int = ...,
@@ -269,19 +275,116 @@ class ApplyStackRequest(_message.Message):
         if_absent: _builtins.bool = ...,
         inactive_services: _abc.Iterable[_builtins.str] | None = ...,
         may_finish: _abc.Iterable[_builtins.str] | None = ...,
-        is_manual_change: _builtins.bool = ...,
         logins: _abc.Iterable[_node_pb2.RegistryLogin] | None = ...,
         atomic_timeout_ms: _builtins.int = ...,
         force: _builtins.bool = ...,
         renew_anonymous_volumes: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["edit", b"edit", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "is_manual_change", b"is_manual_change", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "edit", b"edit", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ApplyStackRequest: _TypeAlias = ApplyStackRequest  # noqa: Y015
+
+@_typing.final
+class StackEdit(_message.Message):
+    """A deploy that starts from the source of the release that serves. Services keep the image digests that they run, and
+    the content of the kept secrets and configs that they use. Unchanged jobs are not run again.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASE_FIELD_NUMBER: _builtins.int
+    CURRENT_RELEASE_FIELD_NUMBER: _builtins.int
+    CHANGES_FILES_FIELD_NUMBER: _builtins.int
+    release: _builtins.int
+    """GetStackSourceResponse.release and .current_release. The edit is refused if either has changed."""
+    current_release: _builtins.int
+    changes_files: _builtins.bool
+    """Whether files were edited, and not only variables. The changes then count as made outside the user's stack file."""
+    def __init__(
+        self,
+        *,
+        release: _builtins.int = ...,
+        current_release: _builtins.int = ...,
+        changes_files: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_files", b"changes_files", "current_release", b"current_release", "release", b"release"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackEdit: _TypeAlias = StackEdit  # noqa: Y015
+
+@_typing.final
+class GetStackSourceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ONLY_VARIABLES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The stack's exact name."""
+    only_variables: _builtins.bool
+    """Return only the stored variables, which is all that a deploy needs."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        only_variables: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "only_variables", b"only_variables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStackSourceRequest: _TypeAlias = GetStackSourceRequest  # noqa: Y015
+
+@_typing.final
+class GetStackSourceResponse(_message.Message):
+    """For a stack that does not exist, only `running.name` is set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    CURRENT_RELEASE_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    IS_REDACTED_FIELD_NUMBER: _builtins.int
+    release: _builtins.int
+    """The number of that release, and of the stack's latest release. They differ after a release has failed."""
+    current_release: _builtins.int
+    is_redacted: _builtins.bool
+    """Whether the caller is a reader, who gets the names of variables with empty values, and at most the Compose files."""
+    @_builtins.property
+    def source(self) -> _specs_pb2.StackSource:
+        """The source of the release that serves."""
+
+    @_builtins.property
+    def running(self) -> _specs_pb2.StackSpec:
+        """What runs now, in the form in which a release stores it. After a failed release, services have their stable
+        revisions. Readers get only the name.
+        """
+
+    def __init__(
+        self,
+        *,
+        source: _specs_pb2.StackSource | None = ...,
+        release: _builtins.int = ...,
+        current_release: _builtins.int = ...,
+        running: _specs_pb2.StackSpec | None = ...,
+        is_redacted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["running", b"running", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["current_release", b"current_release", "is_redacted", b"is_redacted", "release", b"release", "running", b"running", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStackSourceResponse: _TypeAlias = GetStackSourceResponse  # noqa: Y015
 
 @_typing.final
 class StackRollback(_message.Message):

@@ -52,6 +52,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.DiffStackRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.DiffStackResponse.FromString,
                 _registered_method=True)
+        self.GetStackSource = channel.unary_unary(
+                '/orch.v1.Control/GetStackSource',
+                request_serializer=orch__proto_dot_control__pb2.GetStackSourceRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.GetStackSourceResponse.FromString,
+                _registered_method=True)
         self.RemoveStack = channel.unary_unary(
                 '/orch.v1.Control/RemoveStack',
                 request_serializer=orch__proto_dot_control__pb2.RemoveStackRequest.SerializeToString,
@@ -363,6 +368,13 @@ class ControlServicer:
 
     def DiffStack(self, request, context):
         """Compares two releases of a stack, or a release with what is currently deployed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetStackSource(self, request, context):
+        """Returns the files and variables of the release that serves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -782,6 +794,11 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=orch__proto_dot_control__pb2.DiffStackRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.DiffStackResponse.SerializeToString,
             ),
+            'GetStackSource': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetStackSource,
+                    request_deserializer=orch__proto_dot_control__pb2.GetStackSourceRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.GetStackSourceResponse.SerializeToString,
+            ),
             'RemoveStack': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveStack,
                     request_deserializer=orch__proto_dot_control__pb2.RemoveStackRequest.FromString,
@@ -1154,6 +1171,33 @@ class Control:
             '/orch.v1.Control/DiffStack',
             orch__proto_dot_control__pb2.DiffStackRequest.SerializeToString,
             orch__proto_dot_control__pb2.DiffStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetStackSource(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/GetStackSource',
+            orch__proto_dot_control__pb2.GetStackSourceRequest.SerializeToString,
+            orch__proto_dot_control__pb2.GetStackSourceResponse.FromString,
             options,
             channel_credentials,
             insecure,

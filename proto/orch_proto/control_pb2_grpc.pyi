@@ -44,6 +44,8 @@ class ControlStub:
     """Performs a dry run of ApplyStack."""
     DiffStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]
     """Compares two releases of a stack, or a release with what is currently deployed."""
+    GetStackSource: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetStackSourceRequest, _control_pb2.GetStackSourceResponse]
+    """Returns the files and variables of the release that serves."""
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]
     ListStackVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]
     """Lists the copies of a stack's volumes, and says which may be deleted with the stack. The stack may already have
@@ -168,6 +170,8 @@ class ControlAsyncStub(ControlStub):
     """Performs a dry run of ApplyStack."""
     DiffStack: _aio.UnaryUnaryMultiCallable[_control_pb2.DiffStackRequest, _control_pb2.DiffStackResponse]  # type: ignore[assignment]
     """Compares two releases of a stack, or a release with what is currently deployed."""
+    GetStackSource: _aio.UnaryUnaryMultiCallable[_control_pb2.GetStackSourceRequest, _control_pb2.GetStackSourceResponse]  # type: ignore[assignment]
+    """Returns the files and variables of the release that serves."""
     RemoveStack: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveStackRequest, _control_pb2.RemoveStackResponse]  # type: ignore[assignment]
     ListStackVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListStackVolumesRequest, _control_pb2.StackVolumesResponse]  # type: ignore[assignment]
     """Lists the copies of a stack's volumes, and says which may be deleted with the stack. The stack may already have
@@ -307,6 +311,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.DiffStackResponse, _abc.Awaitable[_control_pb2.DiffStackResponse]]:
         """Compares two releases of a stack, or a release with what is currently deployed."""
+
+    @_abc_1.abstractmethod
+    def GetStackSource(
+        self,
+        request: _control_pb2.GetStackSourceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.GetStackSourceResponse, _abc.Awaitable[_control_pb2.GetStackSourceResponse]]:
+        """Returns the files and variables of the release that serves."""
 
     @_abc_1.abstractmethod
     def RemoveStack(

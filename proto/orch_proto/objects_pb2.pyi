@@ -2656,6 +2656,9 @@ class StackRelease(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    VARIABLES_RELEASE_FIELD_NUMBER: _builtins.int
+    BASE_RELEASE_FIELD_NUMBER: _builtins.int
+    OLD_SOURCE_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
     DEPLOYED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -2671,8 +2674,12 @@ class StackRelease(_message.Message):
     COMPLETED_SERVICES_FIELD_NUMBER: _builtins.int
     ATOMIC_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    source: _builtins.str
-    """The merged stack file. Never contains secrets."""
+    variables_release: _builtins.int
+    """The number of the release that gave the stored variables their values, or 0 if the stack has never had any."""
+    base_release: _builtins.int
+    """The release that serves in place of this one if this one fails, or 0 if there is none."""
+    old_source: _builtins.str
+    """Read only by the schema migration from 0.2.0, which moves it into `source`."""
     author: _builtins.str
     deployed_at_unix_ms: _builtins.int
     message: _builtins.str
@@ -2699,6 +2706,12 @@ class StackRelease(_message.Message):
         """All objects of the stack after the deploy. Images are pinned, and secrets and configs have no data."""
 
     @_builtins.property
+    def source(self) -> _specs_pb2.StackSource:
+        """What the release was loaded from. Only Control.GetStackSource returns it. A release that was made by writes to
+        single objects has the source of the release that served before it.
+        """
+
+    @_builtins.property
     def secret_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The IDs of the secrets and configs that have the release's data, by name. They are kept for as long as this release
         is.
@@ -2717,7 +2730,10 @@ class StackRelease(_message.Message):
         *,
         number: _builtins.int = ...,
         spec: _specs_pb2.StackSpec | None = ...,
-        source: _builtins.str = ...,
+        source: _specs_pb2.StackSource | None = ...,
+        variables_release: _builtins.int = ...,
+        base_release: _builtins.int = ...,
+        old_source: _builtins.str = ...,
         author: _builtins.str = ...,
         deployed_at_unix_ms: _builtins.int = ...,
         message: _builtins.str = ...,
@@ -2733,9 +2749,9 @@ class StackRelease(_message.Message):
         completed_services: _abc.Iterable[_builtins.str] | None = ...,
         atomic: Global___AtomicRelease | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "is_undone", b"is_undone", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic", b"atomic", "author", b"author", "base_release", b"base_release", "completed_services", b"completed_services", "config_ids", b"config_ids", "deployed_at_unix_ms", b"deployed_at_unix_ms", "is_piecemeal", b"is_piecemeal", "is_service_rollback", b"is_service_rollback", "is_undone", b"is_undone", "keeps_pending_removals", b"keeps_pending_removals", "message", b"message", "number", b"number", "old_source", b"old_source", "phase", b"phase", "request_id", b"request_id", "restored_release", b"restored_release", "secret_ids", b"secret_ids", "source", b"source", "spec", b"spec", "variables_release", b"variables_release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2845,6 +2861,7 @@ class Stack(_message.Message):
     STOPPED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     REMOVED_ACCESS_RULES_FIELD_NUMBER: _builtins.int
     MANUAL_CHANGES_FIELD_NUMBER: _builtins.int
+    HAS_STORED_VARIABLES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
@@ -2855,6 +2872,10 @@ class Stack(_message.Message):
     stopped_since_unix_ms: _builtins.int
     """When the whole stack was stopped, or 0 once all its services have been started. While it is set, new services begin
     stopped.
+    """
+    has_stored_variables: _builtins.bool
+    """Whether the stack has stored variables, or has ever had any. Readers then see no environment values, commands or
+    configs of the stack. It is never cleared, because old releases and tasks keep the values.
     """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -2890,10 +2911,11 @@ class Stack(_message.Message):
         stopped_since_unix_ms: _builtins.int = ...,
         removed_access_rules: _abc.Mapping[_builtins.str, Global___RemovedAccessRules] | None = ...,
         manual_changes: _abc.Iterable[Global___ManualChange] | None = ...,
+        has_stored_variables: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "history", b"history", "id", b"id", "manual_changes", b"manual_changes", "meta", b"meta", "pending_delete", b"pending_delete", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "has_stored_variables", b"has_stored_variables", "history", b"history", "id", b"id", "manual_changes", b"manual_changes", "meta", b"meta", "pending_delete", b"pending_delete", "reconcile_error", b"reconcile_error", "removed_access_rules", b"removed_access_rules", "stopped_since_unix_ms", b"stopped_since_unix_ms", "team", b"team"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2909,11 +2931,14 @@ class ManualChange(_message.Message):
     SETTING_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_IN_SOURCE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     setting: _builtins.str
     """The setting's key in a stack file, as in FieldChange.path. Empty if the service was removed."""
     author: _builtins.str
     at_unix_ms: _builtins.int
+    is_in_source: _builtins.bool
+    """Whether the change was made in the web UI's editor, so that the stack's stored source has it too."""
     def __init__(
         self,
         *,
@@ -2921,10 +2946,11 @@ class ManualChange(_message.Message):
         setting: _builtins.str = ...,
         author: _builtins.str = ...,
         at_unix_ms: _builtins.int = ...,
+        is_in_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "author", b"author", "service", b"service", "setting", b"setting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "author", b"author", "is_in_source", b"is_in_source", "service", b"service", "setting", b"setting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1496,10 +1496,137 @@ class FailoverPolicy(_message.Message):
 Global___FailoverPolicy: _TypeAlias = FailoverPolicy  # noqa: Y015
 
 @_typing.final
-class StackSpec(_message.Message):
+class StackSource(_message.Message):
     """---- stacks ----------------------------------------------------------------------------------------
 
-    The desired state of a stack, which is deployed as a unit. Names are fully qualified ("shop_web"). Objects refer to
+    The files and values from which a stack was loaded, so that it can be loaded again with a change. It has no content of
+    secrets, configs or shipped files. See docs/decisions/0125-stack-sources.md.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class StoredVariablesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class LocalVariablesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    COMPOSE_FILES_FIELD_NUMBER: _builtins.int
+    OTHER_FILES_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    PROFILES_FIELD_NUMBER: _builtins.int
+    STORED_VARIABLES_FIELD_NUMBER: _builtins.int
+    LOCAL_VARIABLES_FIELD_NUMBER: _builtins.int
+    USED_VARIABLES_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    directory: _builtins.str
+    """The project directory on the client, with forward slashes."""
+    is_complete: _builtins.bool
+    """Whether these are all the inputs. They are not if they were too large to keep, or if orch 0.2.0 stored them."""
+    @_builtins.property
+    def compose_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackFile]:
+        """The Compose files that were merged, in order."""
+
+    @_builtins.property
+    def other_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackFile]:
+        """The files that those refer to, such as includes and env files."""
+
+    @_builtins.property
+    def profiles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def stored_variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The variables that `orch env set` has stored with the stack."""
+
+    @_builtins.property
+    def local_variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The values that the files took from the client's environment or .env, unless only a secret or config used them."""
+
+    @_builtins.property
+    def used_variables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of all variables that the files refer to, sorted."""
+
+    def __init__(
+        self,
+        *,
+        compose_files: _abc.Iterable[Global___StackFile] | None = ...,
+        other_files: _abc.Iterable[Global___StackFile] | None = ...,
+        directory: _builtins.str = ...,
+        profiles: _abc.Iterable[_builtins.str] | None = ...,
+        stored_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        local_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        used_variables: _abc.Iterable[_builtins.str] | None = ...,
+        is_complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose_files", b"compose_files", "directory", b"directory", "is_complete", b"is_complete", "local_variables", b"local_variables", "other_files", b"other_files", "profiles", b"profiles", "stored_variables", b"stored_variables", "used_variables", b"used_variables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackSource: _TypeAlias = StackSource  # noqa: Y015
+
+@_typing.final
+class StackFile(_message.Message):
+    """A text file of a stack's source, as it was written."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """The path from the project directory, with forward slashes."""
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackFile: _TypeAlias = StackFile  # noqa: Y015
+
+@_typing.final
+class StackSpec(_message.Message):
+    """The desired state of a stack, which is deployed as a unit. Names are fully qualified ("shop_web"). Objects refer to
     each other by name, and names are resolved to IDs when the stack is applied.
     """
 

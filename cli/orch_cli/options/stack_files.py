@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import BinaryIO, TypeVar
 
 import orch
-from orch_cli.errors import CliError, UsageError, note, warn
+from orch_cli.errors import CliError, UsageError, note
 
 T = TypeVar("T")
 
@@ -53,9 +54,10 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
-    """Loads the stack files that the command line names, and returns the result of `load`.
+    """Calls `load` on the stack files that the command line names, and returns its result.
 
-    `load` is `orch.load_stack` or `orch.check_stack`.
+    `load` takes the arguments of `orch.load_stack`. If it is a coroutine function, await the result inside
+    `printing_problems`.
 
     Raises:
         UsageError: no file was found, or the stack name is ambiguous.
@@ -69,13 +71,20 @@ def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
             raise UsageError("more than one stack name was given", f"{' '.join(words)!r}", "specify a single name")
         stack = words.pop()
     paths += words
-    try:
+    with printing_problems():
         return load(
             *map(_source, paths),
             name=stack,
             profiles=[name for item in arguments.profile for name in item.split(",")],
             env_files=[*map(_source, arguments.env_file)],
         )
+
+
+@contextmanager
+def printing_problems() -> Iterator[None]:
+    """Returns a context manager that prints each problem of an invalid stack file, and then raises a `CliError`."""
+    try:
+        yield
     except orch.NotFound as error:
         raise UsageError(error.what, error.why, "for example: `orch deploy FILE`") from error
     except orch.StackFileError as error:
@@ -119,13 +128,12 @@ def stack_names(arguments: argparse.Namespace, words: Sequence[str]) -> list[str
         return names or [arguments.stack]
     selection = argparse.Namespace(compose_file=files, env_file=arguments.env_file, stack="", words=[], profile=[])
     try:
-        stack = read_files(selection, partial(orch.load_stack, check_only=True))
+        name, source = read_files(selection, orch.stack_name)
     except CliError as error:
         error.advice = advice
         raise
-    warn(*stack.warnings)
-    note(f"Using stack {stack.spec.name} (from {stack.name_source})")
-    return [stack.spec.name]
+    note(f"Using stack {name} (from {source})")
+    return [name]
 
 
 def _source(path: str) -> str | BinaryIO:

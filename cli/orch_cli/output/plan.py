@@ -111,7 +111,7 @@ def format_changes(changes: Iterable[ObjectChange]) -> list[str]:
     return lines
 
 
-def format_plan(name: str, response: PlanStackResponse) -> list[str]:
+def format_plan(name: str, response: PlanStackResponse, *, with_compose_differences: bool = True) -> list[str]:
     """Returns the lines that ``orch plan`` prints: the changes, the placement of tasks, and the privileges."""
     lines = format_changes(response.changes)
     lines += [f"? service {each}: restarts if its build produces a new image" for each in response.built_services]
@@ -124,7 +124,8 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
             lines.append(f"    the update stops at its canary; {next_steps(placement.service_name)}")
         if placement.stop_first_reason:
             lines.append(f"    no room for start-first, so old tasks stop first: {placement.stop_first_reason}")
-    lines += compose_difference_lines(response.changes)
+    if with_compose_differences:
+        lines += compose_difference_lines(response.changes)
     for title, is_new in (("Would grant:", True), ("Already granted:", False)):
         if listed := grant_lines(grant for grant in response.grants if grant.is_new == is_new):
             lines += [title, *listed]

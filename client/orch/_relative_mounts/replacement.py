@@ -19,7 +19,7 @@ from orch._services import Services
 from orch._volumes import Volumes
 from orch_compose.loaded_stack import LoadedStack, RelativeMount
 from orch_model.labels import DIRECTORY_LABEL, NAMESPACE_LABEL
-from orch_model.volumes.drivers import LOCAL, is_local_driver
+from orch_model.volumes.drivers import is_local_driver
 from orch_model.volumes.protection import is_protected
 from orch_proto.control_pb2 import CHANGE_KIND_CREATE, ObjectChange, PlanStackResponse
 from orch_proto.node_pb2 import LocalVolume
@@ -133,11 +133,7 @@ def _replace(loaded: LoadedStack, deployed: Mounts, files: set[str], copies: Seq
 def _volume_spec(stack: LoadedStack, directory: str, mount: RelativeMount) -> VolumeSpec:
     """Returns the spec of a directory's volume, with the settings that the stack file declares for it, if any."""
     key, name = volume_key(stack, directory), volume_name(stack, directory)
-    volume = stack.directory_volumes.get(key)
-    if volume is None:
-        volume = VolumeSpec(driver=LOCAL)
-        volume.annotations.name = name
-        volume.annotations.labels[NAMESPACE_LABEL] = stack.spec.name
+    volume = stack.directory_volume(key)
     if volume.annotations.name != name or volume.driver_options or not is_local_driver(volume.driver):
         what = f"{mount.mark}: cannot use the volume {key} for {written_path(stack, directory)}"
         why = "it is external, or has a name, a driver or driver_opts"

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from orch_compose.project import Project
 from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_either_dialect, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
+from orch_compose.syntax.interpolation import layered
 from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
 from orch_compose.syntax.report import Cause
 from orch_compose.syntax.view import MappingView
@@ -32,7 +33,7 @@ def read_env_files(service: MappingView, project: Project, environment: Mapping[
             continue
         full = project.path(name)
         text = read_text(full, entry.mark("path"), where, project, required=entry.boolean("required") is not False)
-        variables = {**own, **project.variables_at(entry.get("path"))}
+        variables = layered(project.variables_at(entry.get("path")), own)
         try:
             if entry.choice("format", ("raw",)) == "raw":
                 read = parse_raw_env_file(text, variables)
@@ -55,7 +56,7 @@ def read_text(full: str, mark: Mark, path: str, project: Project, *, required: b
     is False, a missing file is not an error. Label files have no such option, and pass None.
     """
     try:
-        data = project.read_file(full, MAX_BYTES)
+        data = project.inputs.read_file(full, MAX_BYTES)
     except OSError as error:
         if required is None or not isinstance(error, FileNotFoundError):
             hint = "paths are relative to the directory of the first file"

@@ -90,7 +90,7 @@ def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
     """
     full = project.path(name) if name else ""
     try:
-        data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""
+        data = project.inputs.read_file(full, MAX_PROFILE_BYTES) if full else b""
     except OSError as error:
         unavailable = service.warn if project.check_only else service.error
         unavailable(

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from orch_compose.syntax.interpolation import InterpolationError, RequiredVariableError, Variables, substitute
+from orch_compose.syntax.interpolation import InterpolationError, RequiredVariableError, Variables, layered, substitute
 from orch_compose.syntax.nodes import Mark
 from orch_compose.syntax.report import Report
 
@@ -49,7 +49,8 @@ def parse_env_file(
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     result: dict[str, str | None] = {}
-    known = {**(earlier or {}), **outside}
+    own = dict(earlier or {})
+    known = layered(outside, own)
     position = counted = 0
     line_number = 1
     while position < len(text):
@@ -76,8 +77,7 @@ def parse_env_file(
             result[name] = value if is_literal else substitute(value, Variables(known))
         except InterpolationError as error:
             raise EnvFileError(line_number, error.what, error.hint) from error
-        if name not in outside:
-            known[name] = result[name] or ""
+        own[name] = result[name] or ""
     return result
 
 

@@ -6,7 +6,7 @@ be nested (``${A:-${B:-c}}``). ``$$`` is a literal dollar sign, as is a ``$`` th
 
 from __future__ import annotations
 
-import re
+from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,11 +14,11 @@ from typing import Final
 from orch_compose.syntax.encoding import valid_text
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode
 from orch_compose.syntax.report import Cause, Origin, Report
+from orch_model.stored_variables import VARIABLE_NAME
 
 MAX_NESTING: Final = 16
 MAX_TEXT: Final = 1024 * 1024
 
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OPERATORS: Final = (":-", ":?", ":+", "-", "?", "+")
 
 
@@ -49,6 +49,14 @@ class Variables:
     enforce: bool = True
     #: The names that were looked up.
     used: set[str] = field(default_factory=set)
+
+
+def layered(*layers: Mapping[str, str]) -> Mapping[str, str]:
+    """Returns a view of several sets of variables, in which the first that has a name provides its value.
+
+    Unlike a merged copy, the view looks up only the names that are asked for, which `inputs.Inputs` relies on.
+    """
+    return ChainMap(*layers)  # type: ignore[arg-type]  # It is never written to.
 
 
 def substitute(text: str, variables: Variables) -> str:
@@ -94,7 +102,7 @@ def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: 
         elif following == "{":
             value, position = _braced(text, position + 2, variables, depth)
             parts.append(value)
-        elif match := _NAME.match(text, position + 1):
+        elif match := VARIABLE_NAME.match(text, position + 1):
             parts.append(_value(match.group(), variables))
             position = match.end()
         else:
@@ -122,7 +130,7 @@ def _value(name: str, variables: Variables) -> str:
 
 def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[str, int]:
     """Evaluates a ``${...}`` expression whose name begins at `start`. Returns (value, offset after the ``}``)."""
-    match = _NAME.match(text, start)
+    match = VARIABLE_NAME.match(text, start)
     shown = text[start - 2 : start + 30]
     if match is None:
         raise InterpolationError(
@@ -155,7 +163,7 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
         raise RequiredVariableError(
             f"the variable {name} {state}",
             argument or "the file requires it",
-            f"set it in the environment or in .env: {name}=…",
+            f"set it in the environment or in .env, or store it with `orch env set STACK {name}=…`",
         )
     return value or "", end + 1
 
@@ -187,7 +195,8 @@ def _interpolate_scalar(
     try:
         text = valid_text(substitute(node.value, variables), node.mark, path, report)
     except InterpolationError as error:
-        report.error(node.mark, path, error.what, error.why, error.hint)
+        cause = Cause.UNSET_VARIABLE if isinstance(error, RequiredVariableError) else None
+        report.error(node.mark, path, error.what, error.why, error.hint, cause=cause)
         return ScalarNode(node.value, node.text, node.mark, node.tag)
     for name in variables.unset:
         if name not in warned:

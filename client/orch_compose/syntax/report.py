@@ -15,7 +15,7 @@ MAX_PROBLEMS: Final = 100  # the most errors, and the most warnings, that are sh
 class Cause(enum.StrEnum):
     """Classifies the problems that come from a stack file's surroundings: an unset variable or an unreadable file.
 
-    A caller that has no variables or files, such as the web UI, uses this to replace the advice with its own.
+    A caller that has no checkout and no shell, such as the web UI, uses this to replace the advice with its own.
     """
 
     UNSET_VARIABLE = "unset variable"

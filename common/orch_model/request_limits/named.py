@@ -24,6 +24,8 @@ LABELS: Final = Many(defaults.LIST_ENTRIES, Data(defaults.SPEC_BYTES), PATH)
 OPTIONS: Final = Many(256, Text(16 * KIB), NAME)
 LOGINS: Final = Many(32)
 VALUES: Final = Many(defaults.LIST_ENTRIES, Text(defaults.SPEC_BYTES))  # arguments and environment variables
+VALUES_BY_NAME: Final = Many(defaults.LIST_ENTRIES, Text(defaults.SPEC_BYTES), PATH)
+VARIABLES: Final = Many(defaults.STACK_VARIABLES, Text(defaults.STACK_VARIABLES_BYTES), NAME)
 
 COUNT: Final = Number(0, 10**12)
 COUNT_OR_ALL: Final = Number(-MAX_INT64 - 1, COUNT.most)  # negative for all

@@ -125,6 +125,13 @@ def is_only_tuned(old: ServiceSpec, new: ServiceSpec) -> bool:
     return lasting_effects(old, new) <= {EFFECT_TUNING}
 
 
+def field_value(message: Message, path: str) -> object:
+    """Returns the value of the field at a dotted path, or None if the field is optional and not set."""
+    parent, name = _locate(message, path)
+    is_unset = parent.DESCRIPTOR.fields_by_name[name].has_presence and not parent.HasField(name)
+    return None if is_unset else getattr(parent, name)
+
+
 def copy_field(source: Message, target: Message, path: str) -> None:
     """Copies the field at a dotted path from `source` to `target`. If `source` lacks the field, it is cleared."""
     origin, name = _locate(source, path)

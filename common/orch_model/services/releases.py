@@ -169,6 +169,11 @@ def has_same_services(one: StackRelease, other: StackRelease) -> bool:
     )
 
 
+def is_same_step(one: StackRelease, other: StackRelease) -> bool:
+    """Returns whether a rollback sees no difference between two releases, in their services or stored variables."""
+    return one.variables_release == other.variables_release and has_same_services(one, other)
+
+
 def restorable_specs(services: list[Service], stacks: list[Stack]) -> Iterator[ServiceSpec]:
     """Yields every service spec that a rollback of any of the given services or stacks could restore."""
     yield from (service.previous.spec for service in services if can_roll_back(service) and not service.pending_delete)

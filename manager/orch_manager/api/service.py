@@ -26,6 +26,7 @@ from orch_manager.api.watching import watch
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import is_visible
+from orch_manager.authorization.scope import check_again
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.events.reader import EventReader
@@ -34,6 +35,7 @@ from orch_manager.route_certificates.issuer import Issuer
 from orch_manager.stacks.membership import current_author
 from orch_manager.stacks.rollback import diff
 from orch_manager.stacks.service import StackApi
+from orch_manager.stacks.sources import read_source
 from orch_manager.stacks.volumes import StackVolumeApi
 from orch_manager.state.autolock import current_key, format_key
 from orch_manager.state.queries import kind_of, redacted
@@ -155,8 +157,19 @@ class ControlService(ControlServicer):
         """Returns what a deploy would change."""
         del context
         request.author = current_author()
-        may_deploy = bool(category_of(current_call().caller) & Callers.TEAM_MEMBERS)
-        return await self.stacks.plan(request, read_only=not may_deploy)
+        return await self.stacks.plan(request, read_only=_is_reader())
+
+    async def GetStackSource(
+        self, request: control.GetStackSourceRequest, context: _Context
+    ) -> control.GetStackSourceResponse:
+        """Returns the files and variables of the release that serves."""
+        await self._barrier(stale=is_stale(context))
+
+        def read() -> control.GetStackSourceResponse:
+            check_again(self._store, request)
+            return read_source(self._store, request, is_reader=_is_reader())
+
+        return await in_thread(self._store, read)
 
     async def DiffStack(self, request: control.DiffStackRequest, context: _Context) -> control.DiffStackResponse:
         """Compares two releases of a stack, or one release with what is running."""
@@ -584,3 +597,8 @@ class ControlService(ControlServicer):
 def is_stale(context: _Context) -> bool:
     """Returns whether the client accepts this manager's local state, which may be out of date."""
     return STALE_METADATA[0] in tuple(context.invocation_metadata() or ())
+
+
+def _is_reader() -> bool:
+    """Returns whether the current caller may look at stacks, but not deploy them."""
+    return not category_of(current_call().caller) & Callers.TEAM_MEMBERS

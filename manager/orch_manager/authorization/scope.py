@@ -37,6 +37,12 @@ from orch_rpc.errors import Denial, NotFound, PermissionDenied
 from orch_rpc.method_access import Scope, cannot, method_named
 
 _Result = TypeVar("_Result")
+_NamesStack = (
+    control.DiffStackRequest
+    | control.GetStackSourceRequest
+    | control.SetStackStoppedRequest
+    | control.RemoveStackRequest
+)
 
 
 def check_again(reader: StoreReader, request: Any) -> None:
@@ -83,6 +89,7 @@ class TeamScope:
         self._checks: dict[type, Callable[[str, Any], None]] = {
             control.ApplyStackRequest: self._apply,
             control.DiffStackRequest: self._named_stack,
+            control.GetStackSourceRequest: self._named_stack,
             control.SetStackStoppedRequest: self._named_stack,
             control.RemoveStackRequest: self._named_stack,
             control.CreateRequest: self._create,
@@ -135,9 +142,7 @@ class TeamScope:
             if not is_shared and owner_by_name(self._reader, Network, name) != team:
                 raise not_shared(team, name)
 
-    def _named_stack(
-        self, team: str, request: control.DiffStackRequest | control.SetStackStoppedRequest | control.RemoveStackRequest
-    ) -> None:
+    def _named_stack(self, team: str, request: _NamesStack) -> None:
         self._require_names(team, Stack, [request.name])
 
     def _create(self, team: str, request: control.CreateRequest) -> None:

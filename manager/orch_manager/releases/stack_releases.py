@@ -16,7 +16,7 @@ from orch_model.rollback_targets import (
 )
 from orch_model.services import effects
 from orch_model.services.pods import sidecar_target
-from orch_model.services.releases import has_same_services, is_successful
+from orch_model.services.releases import is_same_step, is_successful
 from orch_proto.control_pb2 import StackRollback
 from orch_proto.objects_pb2 import Network, RolloutPhase, Service, Stack, StackRelease
 from orch_proto.specs_pb2 import ServiceSpec
@@ -61,7 +61,7 @@ def _choice_advice(stack: Stack, restore: Restore) -> str:
     history = f"orch stack history {stack.annotations.name}"
     present = without_renewals(stack.current)
     for release in proven_releases(stack.history, stack.current):
-        if not release.is_undone and not has_same_services(without_renewals(restore(release)), present):
+        if not release.is_undone and not is_same_step(without_renewals(restore(release)), present):
             return f"to go further back, add `--to {release.number}`, or choose another release from `{history}`"
     return f"choose a release from `{history}`, and name it with --to"
 
@@ -71,13 +71,14 @@ def default_target(reader: StoreReader, stack: Stack, restore: Restore) -> Stack
 
     Those counts may differ from the current release's, because `orch service scale` creates no release.
     """
-    scaled = StackRelease(spec=stack.current.spec, phase=stack.current.phase)
+    current = stack.current
+    scaled = StackRelease(spec=current.spec, phase=current.phase, variables_release=current.variables_release)
     modes = {item.spec.annotations.name: item.spec.mode for item in reader.find(Service, stack_id=stack.id)}
     for spec in scaled.spec.services:
         if spec.annotations.name in modes:
             spec.mode.CopyFrom(modes[spec.annotations.name])
     history = [restore(release) for release in stack.history]
-    return rollback_target(scaled, history) or rollback_target(stack.current, history)
+    return rollback_target(scaled, history) or rollback_target(current, history)
 
 
 def is_rolled_back(stack: Stack) -> bool:
@@ -103,7 +104,7 @@ def note_rollback(rollback: StackRelease, earlier: Sequence[StackRelease]) -> No
     for release in earlier:
         if release.number == rollback.restored_release:
             release.is_undone = False  # the user has asked for it
-        elif 0 < rollback.restored_release < release.number and not has_same_services(release, rollback):
+        elif 0 < rollback.restored_release < release.number and not is_same_step(release, rollback):
             release.is_undone = True
 
 

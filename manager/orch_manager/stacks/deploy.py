@@ -42,6 +42,7 @@ from orch_manager.stacks.parts import Deployment, StackParts
 from orch_manager.stacks.pruned_services import prune_services
 from orch_manager.stacks.release_record import current_stack, is_retry, write_stack
 from orch_manager.stacks.route_ports import set_route_ports
+from orch_manager.stacks.sources import running_services
 from orch_manager.stacks.specs import in_dependency_order
 from orch_manager.stacks.undeclared_services import is_pruned, kept_warning, undeclared_services
 from orch_manager.stacks.update_defaults import infer_update_settings
@@ -123,7 +124,11 @@ class DeploymentPlanner:
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0, self._team)
         self._undeclared = undeclared_services(reader, self._result.stack_id, request, is_rollback=bool(restored))
         self._pruned = [service for service in self._undeclared if is_pruned(service, request)]
-        self._parts = StackParts(reader, request.spec, self._result, ids=ids, restored=restored, what=self._what)
+        #: For an edit, the specs that the services run, by name. The services keep their images and content.
+        self._running = running_services(reader, self._stack) if self._stack and request.HasField("edit") else {}
+        self._parts = StackParts(
+            reader, request.spec, self._result, ids=ids, restored=restored, running=self._running, what=self._what
+        )
 
     def compute(self) -> Deployment:
         """Returns the `Deployment`: the writes, planned changes and warnings of this deploy. Nothing is stored.
@@ -291,7 +296,7 @@ class DeploymentPlanner:
         else:
             if name in self._request.may_finish:
                 let_finish(spec, current.spec if current else None)
-            apply_pins(self._pins_for(current), spec.task)
+            apply_pins(self._pins_for(self._running.get(name, current.spec if current else None)), spec.task)
             set_route_ports(spec, current, self._pins, self._what)
         if current is not None:
             informed = with_platforms_of(current, spec.task)
@@ -303,14 +308,14 @@ class DeploymentPlanner:
             key.set(spec, key.get(desired))
         return ServiceWrite(spec, current, from_file=self._restored is None)
 
-    def _pins_for(self, current: Service | None) -> dict[str, Pin]:
+    def _pins_for(self, running: ServiceSpec | None) -> dict[str, Pin]:
         """Returns the image pins to apply to a service, by image reference.
 
         An existing service keeps the digests that it runs, unless the request asks to resolve all images again.
         """
         pins = dict(self._pins)
-        if current and self._request.resolve_image in ("changed", "never"):
-            for image, own in pins_of(current.spec.task).items():
+        if running and self._request.resolve_image in ("changed", "never"):
+            for image, own in pins_of(running.task).items():
                 # If the digest is the same, keep the new pin, which may also have platforms or ports.
                 if image not in pins or pins[image].digest != own.digest:
                     pins[image] = own
@@ -519,10 +524,10 @@ class DeploymentPlanner:
     def _needs_new_run(self, service: Service) -> bool:
         """Returns whether a deploy should start a new run of a job whose spec is unchanged.
 
-        It should unless the job has a schedule, is still running, or was already run by an earlier attempt of the same
-        request.
+        It should unless the deploy is an edit, or the job has a schedule, is still running, or was already run by an
+        earlier attempt of the same request.
         """
-        if is_scheduled(service):
+        if self._request.HasField("edit") or is_scheduled(service):
             return False
         if self._request.request_id and self._request.request_id == service.deploy_request_id:
             return False

@@ -59,9 +59,9 @@ def push_release(reader: StoreReader, stack: Stack, release: StackRelease) -> No
 def _kept(reader: StoreReader, stack: Stack, new: StackRelease) -> list[StackRelease]:
     """Returns the earlier releases that stay in a stack's history once `new` is current, newest first.
 
-    The history is limited in length and in size. The last successful release and the release that it would roll back to
-    have priority, so neither failed deploys nor scaling push them out. The size of a release includes the secrets and
-    configs that are kept only for it.
+    The history is limited in length and in size. The last successful release, the release that it would roll back to,
+    and the base of `new` have priority, so neither failed deploys nor scaling push them out. The size of a release
+    includes the secrets and configs that are kept only for it.
     """
     earlier = [stack.current, *stack.history]
     good = last_successful(stack, new)
@@ -69,7 +69,8 @@ def _kept(reader: StoreReader, stack: Stack, new: StackRelease) -> list[StackRel
     kept: dict[int, StackRelease] = {}
     counted = {*new.secret_ids.values(), *new.config_ids.values()}
     size_bytes = 0
-    by_priority = {each.number: each for each in (good, before, *earlier) if each}
+    base = next((each for each in earlier if each.number == new.base_release), None)
+    by_priority = {each.number: each for each in (good, base, before, *earlier) if each}
     for release in by_priority.values():
         ids = {*release.secret_ids.values(), *release.config_ids.values()} - counted
         contents = (reader.get(Secret, each) or reader.get(Config, each) for each in ids)

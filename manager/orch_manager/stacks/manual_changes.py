@@ -70,12 +70,15 @@ def review_deploy(result: Deployment, stored: Stack, request: ApplyStackRequest,
             continue
         manual = by_service.get(change.name, [])
         undone = [each for each in manual if _undoes(change, each)]
-        if request.is_manual_change:
-            # The editor starts from the running stack, so its user knows about their own earlier changes.
-            result.warnings += _warnings([each for each in undone if each.author != request.author])
-            settings = [_REMOVAL] if change.change == CHANGE_KIND_REMOVE else _settings(change.fields)
-            _forget(stack, change.name, [each.setting for each in undone])
-            _record(stack, change.name, settings, request.author, now_ms)
+        if request.HasField("edit"):
+            # An edit starts from the stored source, so it changes what the editor has put there only on purpose.
+            reverted = [each for each in undone if not each.is_in_source]
+            result.warnings += _warnings(reverted)
+            _forget(stack, change.name, [each.setting for each in reverted])
+            if request.edit.changes_files:
+                _forget(stack, change.name, [each.setting for each in undone])
+                settings = [_REMOVAL] if change.change == CHANGE_KIND_REMOVE else _settings(change.fields)
+                _record(stack, change.name, settings, request.author, now_ms, is_in_source=True)
         else:
             result.warnings += _warnings(undone)
             # A stack file has adopted the changes that it does not undo. A rollback has only left them in place.
@@ -100,10 +103,14 @@ def _undoes(change: ObjectChange, manual: ManualChange) -> bool:
     return change.change != CHANGE_KIND_CREATE and _overlaps(manual.setting, _settings(change.fields))
 
 
-def _record(stack: Stack, service: str, settings: Collection[str], author: str, now_ms: int) -> None:
+def _record(
+    stack: Stack, service: str, settings: Collection[str], author: str, now_ms: int, *, is_in_source: bool = False
+) -> None:
     _forget(stack, service, settings)
     for setting in settings:
-        stack.manual_changes.add(service=service, setting=setting, author=author, at_unix_ms=now_ms)
+        stack.manual_changes.add(
+            service=service, setting=setting, author=author, at_unix_ms=now_ms, is_in_source=is_in_source
+        )
     del stack.manual_changes[:-_KEPT]
 
 

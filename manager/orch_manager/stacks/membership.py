@@ -7,6 +7,7 @@ from typing import Final
 from orch_manager.clock import Clock, IdSource
 from orch_manager.releases.dependencies import is_stranded
 from orch_manager.releases.stack_releases import note_rollback
+from orch_manager.stacks import sources
 from orch_manager.stacks.history import DeployStep, RequestOrigin, SeriesTracker, push_release
 from orch_manager.stacks.manual_changes import record_write
 from orch_manager.stacks.snapshots import amend, declaration, is_declared, snapshot
@@ -153,6 +154,11 @@ class StackMembership:
             release.is_service_rollback = request.is_rollback
             release.is_piecemeal = True
             release.keeps_pending_removals = stack.current.keeps_pending_removals
+            # The transaction already has the write, which must not count when judging the earlier release.
+            services = {each.id: each for each in transaction.find(Service, stack_id=stack.id)}
+            if isinstance(old, Service):
+                services[old.id] = old
+            sources.follow(stack, sources.serving_release(stack, services.values()), release)
             push_release(transaction, stack, release)
         # A release that a user has partly undone must not remove the services that it was meant to replace.
         is_partly_undone = new is None or (isinstance(new, Service) and was_rolled_back(new))
@@ -168,6 +174,7 @@ class StackMembership:
         amend(transaction, stack.current, new or item, is_removed=new is None)
         if request.is_rollback:
             note_rollback(stack.current, stack.history)
+            sources.follow_service_rollback(stack)
         spec = stack.current.spec
         if new is None:
             members: list[_Member] = [member for kind in _STEPS for member in transaction.find(kind, stack_id=stack.id)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import hmac
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,9 +24,10 @@ from orch_manager.store.access_rules import AccessRulesByHost
 from orch_manager.store.schema import SCHEMA, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.teams import ADMINISTRATORS, describe_owner
-from orch_model.ingress.route_secrets import route_with_secret
+from orch_model.ingress.route_secrets import route_secrets, route_with_secret
 from orch_model.labels import SUPERSEDED_LABEL, is_shipped_file
 from orch_model.network.new_networks import new_network, with_stored_defaults
+from orch_model.services.secret_variables import secret_references
 from orch_model.volumes.policies import POLICIES, SLOT, record_name
 from orch_proto.control_pb2 import ChangeKind, Grant, ObjectChange
 from orch_proto.objects_pb2 import (
@@ -38,7 +39,7 @@ from orch_proto.objects_pb2 import (
     StackRelease,
     Volume,
 )
-from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, StackSpec, VolumeSpec
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec, VolumeSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 
 
@@ -86,6 +87,7 @@ class StackParts:
         *,
         ids: IdSource,
         restored: StackRelease | None,
+        running: Mapping[str, ServiceSpec],
         what: str,
     ) -> None:
         self._reader = reader
@@ -93,6 +95,8 @@ class StackParts:
         self._result = result
         self._ids = ids
         self._restored = restored
+        #: For an edit, the IDs of the secrets and configs that each service uses now, by their kind and name.
+        self._running = {name: _used_contents(spec) for name, spec in running.items()}
         self._what = what
         self._subnets = SubnetPlan(reader)
         #: The IDs of the networks, secrets and configs that the stack's services may use, by name.
@@ -214,7 +218,12 @@ class StackParts:
         if self._restored is not None:
             known[name] = self._restore_content(kind, spec, current, content_ids(self._restored, kind)[name])
             return
-        is_kept = name in (self._spec.kept_secrets if kind is Secret else self._spec.kept_configs)
+        is_kept = self._is_kept(kind, name)
+        in_use = [used[kind, name] for used in self._running.values() if (kind, name) in used]
+        if is_kept and in_use and (current is None or current.id not in in_use or pruning.is_marked(current)):
+            # The name has stayed with the content of a release that has failed.
+            known[name] = self._restore_content(kind, spec, current, in_use[0])
+            return
         if is_kept and (current is None or current.spec.templated != spec.templated):
             why = "has no stored content to keep" if current is None else "needs its content for a new template_driver"
             raise FailedPrecondition(self._what, f"{SCHEMA[kind].label} {name} {why}", "deploy it with orch deploy")
@@ -239,13 +248,17 @@ class StackParts:
         change = ChangeKind.CHANGE_KIND_CREATE if current is None else ChangeKind.CHANGE_KIND_REPLACE
         self._result.note(change, new)
 
+    def _is_kept(self, kind: Any, name: str) -> bool:
+        kept = {Secret: self._spec.kept_secrets, Config: self._spec.kept_configs}
+        return name in kept.get(kind, ())
+
     def _supersede(self, current: Secret | Config, successor_id: str) -> None:
         superseded = pruning.renamed(current)
         superseded.spec.annotations.labels[SUPERSEDED_LABEL] = successor_id
         self._result.updates.append(superseded)
 
     def _restore_content(self, kind: Any, spec: SecretSpec | ConfigSpec, current: Any, object_id: str) -> str:
-        """For a rollback, gives an earlier secret or config its name back, and returns its ID.
+        """For a rollback or an edit, gives an earlier secret or config its name back, and returns its ID.
 
         The object was kept under another name. Its ID does not change, so tasks that still use it keep running.
 
@@ -335,7 +348,7 @@ class StackParts:
         """Resolves a service's reference to a network, secret or config, and returns the object's ID and name.
 
         A stack's services may use only what the stack declares. A rollback keeps the release's own `object_id` if that
-        object still exists.
+        object still exists. In an edit, a service keeps the content that it uses, unless the request has new content.
 
         Raises:
             InvalidArgument: the stack does not declare the name.
@@ -349,6 +362,8 @@ class StackParts:
             if (full_name := f"{self._spec.name}_{name}") in known:
                 advice = f"write its full name, {full_name}"
             raise InvalidArgument(self._what, reason, advice)
+        if self._is_kept(kind, name):
+            return self._running.get(service, {}).get((kind, name), known[name]), name
         if self._restored is None or not object_id or object_id == known[name]:
             return known[name], name
         used: Any = self._reader.get(kind, object_id)
@@ -391,6 +406,16 @@ class StackParts:
             else:
                 self._result.updates.append(item)
                 self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)
+
+
+def _used_contents(spec: ServiceSpec) -> dict[tuple[Any, str], str]:
+    """Returns the IDs of the secrets and configs that a service uses, by their kind and name."""
+    container = spec.task.container
+    return {
+        **{(Secret, use.secret_name): use.secret_id for use in secret_references(container)},
+        **{(Secret, use.name): use.id for use in route_secrets(spec.endpoint.routes)},
+        **{(Config, use.config_name): use.config_id for use in container.configs},
+    }
 
 
 def _choices(spec: NetworkSpec) -> tuple[bool, ...]:

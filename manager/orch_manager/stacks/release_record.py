@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.stacks import pruning
+from orch_manager.stacks import pruning, sources
 from orch_manager.stacks.history import push_release
 from orch_manager.stacks.parts import Deployment
 from orch_manager.stacks.snapshots import snapshot
@@ -22,13 +22,13 @@ from orch_proto.objects_pb2 import (
     Config,
     Network,
     Secret,
+    Service,
     Stack,
     StackRelease,
 )
+from orch_proto.specs_pb2 import StackSource
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
 
-#: The size limit of the source text stored with a stack release.
-_SOURCE_CHARACTERS: Final = 64 * 1024
 _STORED_WARNINGS: Final = 20
 
 
@@ -37,7 +37,8 @@ def current_stack(reader: StoreReader, request: ApplyStackRequest, what: str) ->
 
     Raises:
         FailedPrecondition: the stack is being removed.
-        OutOfDate: the stack is not at the release that the request expects.
+        InvalidArgument: a variable cannot be stored.
+        OutOfDate: the stack is not at the release that the request expects, or has other variables.
     """
     stack = next(iter(reader.find(Stack, name=request.spec.name)), None)
     if stack is not None and stack.pending_delete:
@@ -55,7 +56,13 @@ def current_stack(reader: StoreReader, request: ApplyStackRequest, what: str) ->
     if request.if_release and release != request.if_release:
         reason = f"it is at release {release}, not {request.if_release}"
         raise OutOfDate(what, reason, "review the current release and try again")
+    if not request.HasField("rollback"):
+        sources.check_source(request, stack, _serving(reader, stack), what)
     return stack
+
+
+def _serving(reader: StoreReader, stack: Stack | None) -> StackRelease:
+    return sources.serving_release(stack, reader.find(Service, stack_id=stack.id)) if stack else StackRelease()
 
 
 def is_retry(stack: Stack | None, request: ApplyStackRequest) -> bool:
@@ -81,9 +88,14 @@ def write_stack(
         InvalidArgument: the release is too large.
     """
     number = stack.current.number if stack else 0
-    if stack and not result.changed and not _is_new_attempt(stack, request):
+    serving = _serving(reader, stack)
+    old_variables, variables = serving.source.stored_variables, request.source.stored_variables
+    result.changes += sources.variable_changes(request.spec.name, old_variables, variables)
+    if stack and not result.changed and variables == old_variables and not _is_new_attempt(stack, request):
         result.last_successful_release = (last_successful(stack) or StackRelease()).number
         result.release = number
+        if restored is None:
+            result.updates += _with_source(stack, request.source)
         return
     after = PendingState(reader)
     for item in (*result.updates, *result.creates):
@@ -95,8 +107,13 @@ def write_stack(
     release.number = number + 1
     release.author = request.author
     release.deployed_at_unix_ms = now_ms
-    release.source = request.source if len(request.source) <= _SOURCE_CHARACTERS else ""
+    sources.follow(stack or Stack(), serving, release)
+    release.source.CopyFrom(request.source)
+    if variables != old_variables:
+        release.variables_release = release.number
+        release.message = sources.describe_variable_changes(old_variables, variables)
     if restored is not None:
+        release.variables_release = restored.variables_release
         release.restored_release = restored.number
         release.request_id = request.request_id
         release.message = f"rollback to release {restored.number}"
@@ -104,12 +121,13 @@ def write_stack(
         release.request_id = request.request_id  # A retry must not give the new volumes up too.
     result.release = number + 1
     if stack is None:
-        new = Stack(id=result.stack_id, current=release, team=result.team)
+        new = Stack(id=result.stack_id, current=release, team=result.team, has_stored_variables=bool(variables))
         new.annotations.name = request.spec.name
         result.creates.append(new)
         return
     result.last_successful_release = (last_successful(stack, release) or StackRelease()).number
     edited = copy_of(stack)
+    edited.has_stored_variables |= bool(variables)
     if request.atomic_timeout_ms and result.last_successful_release:
         release.request_id = request.request_id
         release.atomic.fallback_release = result.last_successful_release
@@ -120,12 +138,27 @@ def write_stack(
     result.updates.append(edited)
 
 
+def _with_source(stack: Stack, source: StackSource) -> list[Stack]:
+    """Returns the write, if any, that gives the current release a source that differs but has the same effect.
+
+    That happens after an edited comment, and in the first deploy after an upgrade.
+    """
+    if stack.current.source == source:
+        return []
+    edited = copy_of(stack)
+    edited.current.source.CopyFrom(source)
+    return [edited]
+
+
 def _is_new_attempt(stack: Stack, request: ApplyStackRequest) -> bool:
     """Returns whether a deploy that changes nothing must still create a new release.
 
-    It must if the current release was given up, or if the deploy is atomic and that release has not succeeded.
+    It must if the current release was given up or has other variables, or if the deploy is atomic and that release has
+    not succeeded.
     """
     current = stack.current
-    if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.atomic.HasField("failure"):
+    if current.phase == ROLLOUT_PHASE_ROLLED_BACK or current.is_undone or current.atomic.HasField("failure"):
         return True  # The current release has been given up.
+    if current.source.stored_variables != request.source.stored_variables:
+        return True
     return bool(request.atomic_timeout_ms) and not is_successful(current) and not is_retry(stack, request)

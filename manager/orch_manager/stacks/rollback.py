@@ -15,6 +15,7 @@ from orch_manager.releases.stack_releases import (
 from orch_manager.stacks.changes import field_changes, route_changes
 from orch_manager.stacks.kept_secrets import as_restored
 from orch_manager.stacks.snapshots import content_ids, snapshot
+from orch_manager.stacks.sources import serving_release, variable_changes
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.tables import StoreReader
 from orch_model.services import effects
@@ -57,6 +58,7 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
         new = numbered_release(stack, request.to_release, what)
     else:
         new = snapshot(reader, stack.id, request.name)
+        new.source.CopyFrom(serving_release(stack, reader.find(Service, stack_id=stack.id)).source)
     if request.from_release:
         old = numbered_release(stack, request.from_release, what)
     elif is_rolled_back(stack):
@@ -67,6 +69,7 @@ def diff(reader: StoreReader, request: DiffStackRequest) -> DiffStackResponse:
             old = stack.current
     kinds: tuple[Any, ...] = (Network, Secret, Config, Volume, Service)
     changes = [change for kind in kinds for change in _changes(kind, old, new)]
+    changes += variable_changes(request.name, old.source.stored_variables, new.source.stored_variables)
     return DiffStackResponse(from_release=old.number, to_release=new.number, changes=changes)
 
 

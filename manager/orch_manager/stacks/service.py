@@ -36,6 +36,7 @@ from orch_manager.stacks.platform_lookup import PlatformLookup
 from orch_manager.stacks.port_probes import check_host_ports, check_proxy_ports, ports_to_try
 from orch_manager.stacks.rollback import release_to_restore
 from orch_manager.stacks.route_ports import read_exposed_ports
+from orch_manager.stacks.sources import running_services
 from orch_manager.stacks.stopping import describe_set_stopped, write_stopped
 from orch_manager.stacks.volume_warnings import external_without_data, volume_warnings
 from orch_manager.stacks.write_plans import plan_write
@@ -369,13 +370,16 @@ class StackApi:
 
         The result is keyed by reference. A reference is included only if all services that use it have the same pin.
         """
-        current = {service.spec.annotations.name: service for service in self._store.all(Service)}
+        current = {service.spec.annotations.name: service.spec for service in self._store.all(Service)}
+        if request.HasField("edit"):
+            for stack in self._store.find(Stack, name=request.spec.name):
+                current |= running_services(self._store, stack)
         running: dict[str, Pin] = {}
         digests: dict[str, set[str]] = {}
         for spec in request.spec.services:
             container = spec.task.container
-            service = current.get(spec.annotations.name)
-            pins = pins_of(service.spec.task) if service is not None else {}
+            stored = current.get(spec.annotations.name)
+            pins = pins_of(stored.task) if stored is not None else {}
             for source in all_images(container):
                 digests.setdefault(source.image, set()).add(pins.get(source.image, Pin("")).digest)
                 # The pin of a task's own image wins over that of a mount, because it also has the platforms.

@@ -97,7 +97,8 @@ def _summarize(root: RootCa) -> None:
 def redacted(item: StoreObject) -> Object:
     """Returns a copy of a stored object that is safe to send to a client, wrapped in an `Object` message.
 
-    The copy has no secret data, keys, tokens, passwords, users, teams or names that belong to other teams.
+    The copy has no secret data, stack sources, keys, tokens, passwords, users, teams or names that belong to other
+    teams.
     """
     view = item
     if isinstance(item, Secret):
@@ -124,6 +125,8 @@ def redacted(item: StoreObject) -> Object:
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)
         for release in [copied_stack.current, *copied_stack.history]:
+            release.ClearField("source")
+            release.ClearField("old_source")
             for secret in release.spec.secrets:
                 secret.ClearField("data")
         view = copied_stack

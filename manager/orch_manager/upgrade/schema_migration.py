@@ -16,7 +16,7 @@ from orch_manager.store.errors import TransactionError
 from orch_manager.store.snapshot import read_snapshot
 from orch_manager.store.tables import State, cluster_of
 from orch_manager.store.transaction import PendingState, Transaction
-from orch_manager.upgrade import anonymous_volumes, leases, leftovers, rollouts, versions
+from orch_manager.upgrade import anonymous_volumes, leases, leftovers, rollouts, sources, versions
 from orch_manager.upgrade.checks import check_schema, stamp
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_proto.objects_pb2 import Cluster
@@ -30,6 +30,7 @@ STEPS: Final[tuple[Callable[[Transaction], None], ...]] = (
     rollouts.mark_undone_releases,
     leases.record_old_leases,
     anonymous_volumes.keep_anonymous_volumes,
+    sources.move_stack_files,
 )
 
 

@@ -32,6 +32,13 @@ STACK_HISTORY: Final = _group.add("stack releases kept", 10, "count", "limit", "
 STACK_HISTORY_BYTES: Final = _group.add(
     "earlier releases of a stack", 8 * MIB, "bytes", "limit", "the oldest are dropped; at least one is kept"
 )
+STACK_SOURCE_BYTES: Final = _group.add(
+    "stored source of a release", 512 * KIB, "bytes", "limit", "a larger stack is deployed, but cannot be edited"
+)
+STACK_VARIABLES: Final = _group.add("stored variables of a stack", 1000, "count", "limit", "far more than a .env has")
+STACK_VARIABLES_BYTES: Final = _group.add(
+    "size of a stack's stored variables", 256 * KIB, "bytes", "limit", "every release holds a copy"
+)
 SPEC_BYTES: Final = _group.add("specification of one object", MIB, "bytes", "limit", "every task holds a copy")
 STACK_BYTES: Final = _group.add(
     "stack with its configs and secrets", 16 * MIB, "bytes", "limit", "a deploy is one transaction"

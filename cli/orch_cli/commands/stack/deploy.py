@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -22,7 +22,7 @@ from orch_cli.errors import (
     warn,
 )
 from orch_cli.handler import CommandHandler
-from orch_cli.options.stack_files import add_file_options, read_files
+from orch_cli.options.stack_files import add_file_options, printing_problems, read_files
 from orch_cli.options.values import set_default_monitor
 from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
@@ -69,8 +69,10 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_grant_options(parser: argparse.ArgumentParser) -> None:
-    """Adds ``--grant`` and ``--yes``, which grant a stack root-equivalent privileges without a prompt."""
+def add_apply_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of every command that creates a release, which `grant_question` and `wait_for_release` read."""
+    add_wait_options(parser)
+    parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
     parser.add_argument(
         "--grant", action="store_true", help="grant the root-equivalent privileges that the stack needs, without asking"
     )
@@ -80,14 +82,12 @@ def _add_grant_options(parser: argparse.ArgumentParser) -> None:
 
 def _configure_deploy(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
-    add_wait_options(parser)
     parser.add_argument(
         "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
     )
-    _add_grant_options(parser)
     parser.add_argument("--atomic", action="store_true", help="roll the whole stack back if it fails or times out")
     parser.add_argument("--force", action="store_true", help="stop a running migration instead of waiting for it")
-    parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
+    add_apply_options(parser)
 
 
 def _configure_rollback(parser: argparse.ArgumentParser) -> None:
@@ -113,9 +113,7 @@ def add_rollback_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-f", "--force", action="store_true", help="also restore an unsuccessful release, and stop a running migration"
     )
-    _add_grant_options(parser)
-    add_wait_options(parser)
-    parser.add_argument("--progress", choices=STYLES, default="auto", help="how to show progress (default: auto)")
+    add_apply_options(parser)
 
 
 def _configure_plan(parser: argparse.ArgumentParser) -> None:
@@ -126,8 +124,9 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     add_json_option(parser)
 
 
-def _load(arguments: argparse.Namespace) -> orch.LoadedStack:
-    stack = read_files(arguments, orch.load_stack)
+async def _load(cluster: orch.Client, arguments: argparse.Namespace) -> orch.LoadedStack:
+    with printing_problems():
+        stack = await read_files(arguments, cluster.stacks.load)
     warn(*stack.warnings)
     set_default_monitor(stack.spec.services, arguments.monitor)
     return stack
@@ -150,19 +149,18 @@ def _options(arguments: argparse.Namespace) -> dict[str, Any]:
 async def run_deploy(arguments: argparse.Namespace) -> int:
     """Loads the stack file, builds its images, applies the stack and waits for it to converge."""
     waiter = Waiter(arguments)
-    stack = _load(arguments)
-    name = stack.spec.name
     async with connect(arguments, waiter.on_notice) as cluster:
+        stack = await _load(cluster, arguments)
+        name = stack.spec.name
         if stack.name_source is not orch.NameSource.COMMAND_LINE and not arguments.quiet:
             print(f"Deploying stack {name} (from {stack.name_source})", flush=True)
         is_brief = arguments.progress != "plain" and not sys.stderr.isatty()
         on_build = None if arguments.quiet else StackBuildDisplay(is_brief=is_brief).show
-        confirm = None if arguments.grant or arguments.yes else partial(_confirm, name, waiter)
         deployment = await cluster.stacks.deploy(
             stack,
             timeout_s=waiter.left_s,
             on_build=on_build,
-            confirm=confirm,
+            confirm=grant_question(name, waiter, arguments),
             confirm_uploads=partial(_confirm_uploads, name, waiter, is_agreed=arguments.yes),
             atomic_timeout_s=waiter.timeout_s if arguments.atomic else None,
             force=arguments.force,
@@ -170,15 +168,16 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         )
         if stack.builds or stack.relative_mounts or deployment.is_atomic:
             waiter.restart_timeout()
-        status = await _follow(cluster, deployment, waiter, arguments, prune=arguments.prune)
+        _print_changes(deployment)
+        status = await wait_for_release(cluster, deployment, waiter, arguments, prune=arguments.prune)
         # --atomic does not cover the wait for routes, because a rollback would not bring a missing certificate.
         if status == EXIT_OK:
             return await waiter.wait_for_routes(cluster, name)
         await BlockedTrafficWarnings(cluster, stack=name).check()  # blocked traffic may be why the deploy has failed
-        return await _after_failure(cluster, deployment, arguments, status)
+        return await after_failure(cluster, deployment, arguments, status)
 
 
-async def _after_failure(
+async def after_failure(
     cluster: orch.Client, deployment: orch.Deployment, arguments: argparse.Namespace, status: int
 ) -> int:
     """Handles a deploy that has failed, and returns the command's exit status.
@@ -208,14 +207,13 @@ async def run_rollback(arguments: argparse.Namespace) -> int:
     """Rolls a stack back to an earlier release, waits for it to converge, and returns the exit status."""
     waiter = Waiter(arguments)
     async with connect(arguments, waiter.on_notice) as cluster:
-        confirm = None if arguments.grant or arguments.yes else partial(_confirm, arguments.stack, waiter)
         deployment = await cluster.stacks.rollback(
             arguments.stack,
             to=arguments.to,
             force=arguments.force,
             keep_secrets=arguments.keep_secrets,
             run_jobs=arguments.run_jobs,
-            confirm=confirm,
+            confirm=grant_question(arguments.stack, waiter, arguments),
         )
         status = await _roll_back(cluster, deployment, waiter, arguments, "converged")
         if status != EXIT_OK:
@@ -227,30 +225,35 @@ async def _roll_back(
     cluster: orch.Client, deployment: orch.Deployment, waiter: Waiter, arguments: argparse.Namespace, result: str
 ) -> int:
     print(f"Rolling stack {deployment.name} back to release {deployment.restored_release}", flush=True)
-    return await _follow(cluster, deployment, waiter, arguments, prune=True, result=result)
+    _print_changes(deployment)
+    return await wait_for_release(cluster, deployment, waiter, arguments, prune=True, result=result)
 
 
-async def _follow(
+def _print_changes(deployment: orch.Deployment) -> None:
+    warn(*deployment.warnings)
+    print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {deployment.name}", flush=True)
+    for line in compose_difference_lines(each for each in deployment.changes if each.change != CHANGE_KIND_NONE):
+        print(line, flush=True)
+    if granted := grant_lines(grant for grant in deployment.grants if grant.is_new):
+        print("Granted:", *granted, sep="\n", flush=True)
+
+
+async def wait_for_release(
     cluster: orch.Client,
     deployment: orch.Deployment,
     waiter: Waiter,
     arguments: argparse.Namespace,
     *,
-    prune: bool,
+    prune: bool = False,
     result: str = "converged",
+    retry: str = "correct the file and deploy again",
 ) -> int:
-    """Prints a deploy's changes, waits for the stack to converge, and prints the result.
+    """Waits for a stack to converge, prints the result, and returns the exit status.
 
-    Returns the exit status. With ``--detach``, it does not wait. `result` is what the last line says about the stack if
-    it converges.
+    With ``--detach``, it does not wait. `result` is what the last line says about the stack if it converges, and
+    `retry` is the advice if it is rolled back.
     """
     name = deployment.name
-    warn(*deployment.warnings)
-    print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
-    for line in compose_difference_lines(each for each in deployment.changes if each.change != CHANGE_KIND_NONE):
-        print(line, flush=True)
-    if granted := grant_lines(grant for grant in deployment.grants if grant.is_new):
-        print("Granted:", *granted, sep="\n", flush=True)
     if arguments.detach:
         return EXIT_OK
     progress = await waiter.follow(cluster.stacks.wait(deployment, timeout_s=waiter.left_s), name, arguments.progress)
@@ -261,7 +264,7 @@ async def _follow(
         _print_summary(progress, deployment, waiter.elapsed_s, result)
     await print_details(cluster, progress)
     if progress.outcome is not orch.Outcome.CONVERGED:
-        _explain(progress, deployment, waiter.timeout_s)
+        _explain(progress, deployment, waiter.timeout_s, retry)
     elif any(service.is_stopped for service in progress.services):
         note(f"Stopped services stay stopped. `orch stack start {name}` runs them with this release.")
     elif prune and not progress.awaiting_promotion:  # Pruned services are only removed once the release has succeeded.
@@ -269,6 +272,13 @@ async def _follow(
         if left:
             warn(f"still in use, and will be removed later: {', '.join(left)}")
     return EXIT_STATUS[progress.outcome]
+
+
+def grant_question(
+    stack: str, waiter: Waiter, arguments: argparse.Namespace
+) -> Callable[[Sequence[Grant]], bool] | None:
+    """Returns the ``confirm`` callback of a deploy or rollback, or None if the options grant privileges in advance."""
+    return None if arguments.grant or arguments.yes else partial(_confirm, stack, waiter)
 
 
 def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
@@ -339,7 +349,7 @@ def _print_summary(progress: orch.Progress, deployment: orch.Deployment, elapsed
     sys.stdout.flush()
 
 
-def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: float) -> None:
+def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: float, retry: str) -> None:
     """Prints to standard error why a deploy did not converge, and what the user can do next."""
     stack = deployment.name
     what = f"the stack {stack} has not converged"
@@ -354,7 +364,7 @@ def _explain(progress: orch.Progress, deployment: orch.Deployment, timeout_s: fl
         what = f"the update of the stack {stack} did not succeed"
         if deployment.is_atomic:  # After the rollback, `orch status` would find nothing wrong.
             advice = f"`orch stack history {stack}` records the failure"
-        advice += "; correct the file and deploy again"
+        advice += f"; {retry}"
     elif progress.outcome is orch.Outcome.UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
         advice = "free or add capacity, or change the file; pending tasks start as soon as they fit"
@@ -372,8 +382,8 @@ async def run_plan(arguments: argparse.Namespace) -> int:
 
     The exit status is 0 for no changes, 1 for changes or for builds that may cause some, and 255 for an error.
     """
-    stack = _load(arguments)
     async with connect(arguments) as cluster:
+        stack = await _load(cluster, arguments)
         response = await cluster.stacks.plan(stack, **_options(arguments))
     warn(*response.warnings)
     if arguments.format == "json":

@@ -44,18 +44,19 @@ def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: C
 
 
 def hide_passwords(item: Message) -> None:
-    """Redacts the passwords in all volume driver options of an object, a spec or a mount, in place.
-
-    In a stack, a release's source file is hidden entirely if it may contain such a password.
-    """
+    """Redacts the passwords in all volume driver options of an object, a spec or a mount, in place."""
     for options in _driver_options(item):
         redact(options)
-    if not isinstance(item, Stack):
-        return
-    for release in (item.current, *item.history):
-        is_in_specs = any(REDACTED in value for options in _driver_options(release) for value in options.values())
-        if is_in_specs or ("driver_opts" in release.source and _WRITTEN_PASSWORD.search(release.source)):
-            release.source = "# hidden: the file may contain a volume's password"
+
+
+def may_contain_password(release: StackRelease) -> bool:
+    """Returns whether the Compose files of a release may contain a volume's password, so that readers get none."""
+    hidden = StackRelease(spec=release.spec)
+    hide_passwords(hidden)
+    texts = [file.text for file in release.source.compose_files]
+    return hidden.spec != release.spec or any(
+        "driver_opts" in text and _WRITTEN_PASSWORD.search(text) for text in texts
+    )
 
 
 def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
