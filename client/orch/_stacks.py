@@ -11,8 +11,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, Literal
 
+from orch._atomic_rollback import wait_for_atomic_rollback
 from orch._convergence.atomic import follow_atomic
-from orch._convergence.atomic_rollback import wait_for_atomic_rollback
 from orch._convergence.removal import (
     NAMES_AND_PORTS_TIMEOUT_S,
     require_removed,
