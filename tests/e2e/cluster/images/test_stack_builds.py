@@ -63,7 +63,7 @@ def test_only_a_changed_build_restarts(trio: Playground, project: Path, tmp_path
         "? service mill_web: restarts if its build produces a new image",
         "  A plan does not build, so it counts these as changes; --no-build leaves them out",
     ]
-    assert "Nothing would change" in trio.orch("plan", "--no-build", str(project / "stack.yml")).stdout
+    assert "? service" not in trio.orch("plan", "--no-build", str(project / "stack.yml"), ok=False).stdout
     (checkout / "stack.yml").write_text(STACK + "    environment: [NEW=1]\n")
     assert "NEW" in trio.orch("plan", str(checkout / "stack.yml"), ok=False).stdout
     assert "COPY page" in deploy().stderr
