@@ -3162,6 +3162,7 @@ class VolumeCopy(_message.Message):
     IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
     ANONYMOUS_PATH_FIELD_NUMBER: _builtins.int
     LEFT_BECAUSE_FIELD_NUMBER: _builtins.int
+    KEPT_FOR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID has the form "NODE_ID/VOLUME"."""
     volume: _builtins.str
@@ -3221,6 +3222,12 @@ class VolumeCopy(_message.Message):
         the leader does not retry automatically.
         """
 
+    @_builtins.property
+    def kept_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For an anonymous volume that its replica no longer mounts, and keeps only for a rollback: what declares the volume
+        in the earlier specs. Each entry is a pinned image, or the `anonymous_path` for a mount in the spec itself.
+        """
+
     def __init__(
         self,
         *,
@@ -3244,10 +3251,11 @@ class VolumeCopy(_message.Message):
         is_unconfirmed: _builtins.bool = ...,
         anonymous_path: _builtins.str = ...,
         left_because: _builtins.str = ...,
+        kept_for: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conversion_failure", b"conversion_failure", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anonymous_path", b"anonymous_path", "conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "lease_ms", b"lease_ms", "left_because", b"left_because", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anonymous_path", b"anonymous_path", "conversion_failure", b"conversion_failure", "generation", b"generation", "id", b"id", "is_leased", b"is_leased", "is_shared", b"is_shared", "is_subvolume", b"is_subvolume", "is_unconfirmed", b"is_unconfirmed", "kept_for", b"kept_for", "lease_ms", b"lease_ms", "left_because", b"left_because", "left_by", b"left_by", "lock", b"lock", "meta", b"meta", "node_id", b"node_id", "node_name", b"node_name", "replicas", b"replicas", "stale_below", b"stale_below", "standby", b"standby", "state", b"state", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

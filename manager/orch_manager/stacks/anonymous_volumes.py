@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orch_manager.stacks.update_defaults import ImageVolumes
-from orch_manager.state.volumes.anonymous import keeps_anonymous_volumes, service_copies, start_keeping
+from orch_manager.state.volumes.anonymous import is_meant_for, keeps_anonymous_volumes, service_copies, start_keeping
 from orch_manager.state.volumes.copies import CURRENT, copies_of, node_name
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -33,7 +33,8 @@ def anonymous_paths(reader: StoreReader, spec: ServiceSpec, images: ImageVolumes
     container = spec.task.container
     declared = images.get(container.image_digest)
     if declared is None:
-        declared = [copy.anonymous_path for copy in service_copies(reader, spec.annotations.name)]
+        copies = service_copies(reader, spec.annotations.name)
+        declared = [copy.anonymous_path for copy in copies if is_meant_for(copy, container)]
     paths = {*declared, *(mount.target for mount in container.mounts)}
     return sorted(set(map(mount_path, paths)) - covered_paths(container))
 
@@ -61,20 +62,35 @@ def anonymous_volume_warnings(reader: StoreReader, spec: ServiceSpec, paths: lis
             f"{', '.join(paths)}: for start-first, mount a tmpfs there"
         )
     yield from _left_data_warnings(reader, spec, paths)
+    yield from _kept_data_warnings(reader, spec, paths)
+
+
+def _kept_data_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
+    """Yields a warning for each of the paths at which a service has kept an anonymous volume for a rollback."""
+    name = spec.annotations.name
+    kept = {copy.anonymous_path: copy for copy in service_copies(reader, name) if copy.kept_for}
+    for path in sorted(kept.keys() & paths):
+        old = kept[path]
+        data = f"the data that it had in {path} in an earlier release, which is on {node_name(reader, old.node_id)}"
+        if is_meant_for(old, spec.task.container):
+            yield f"service {name} gets back {data}, unless you deploy with --renew-anon-volumes"
+        else:
+            yield f"service {name} starts without {data}; to save it: orch volume export {old.volume} data.tar"
 
 
 def _left_data_warnings(reader: StoreReader, spec: ServiceSpec, paths: list[str]) -> Iterator[str]:
     """Yields a warning for each path at which a deploy takes an anonymous volume away from a service."""
     name = spec.annotations.name
     mounts = {mount_path(mount.target): mount for mount in spec.task.container.mounts if stores_data_on_node(mount)}
-    by_path = {copy.anonymous_path: copy for copy in service_copies(reader, name) if copy.state == CURRENT}
+    mounted = (copy for copy in service_copies(reader, name) if copy.state == CURRENT and not copy.kept_for)
+    by_path = {copy.anonymous_path: copy for copy in mounted}
     covered = {path for each in reader.find(Service, name=name) for path in covered_paths(each.spec.task.container)}
     for path in sorted(by_path.keys() - {*paths, *covered}):
         old, mount = by_path[path], mounts.get(path)
         left = f"the data that {name} had in {path} stays on {node_name(reader, old.node_id)}"
         export = f"orch volume export {old.volume} data.tar"
         if mount is None:
-            yield f"{left} and is no longer mounted, not even after a rollback; to save it: {export}"
+            yield f"{left} and is no longer mounted, unless you roll back; to save it: {export}"
             continue
         copying = f"to copy it after the deploy: {export} && orch volume import --force {mount.source} data.tar"
         if not any(copy.state == CURRENT for copy in copies_of(reader, mount.source)):

@@ -72,6 +72,13 @@ def owned(cluster: Cluster) -> set[tuple[str, str]]:
     return {(copy.node_id, copy.volume) for copy in cluster.store.all(VolumeCopy) if copy.anonymous_path}
 
 
+async def spared_by_prune(cluster: Cluster) -> list[str]:
+    """Returns the volumes that the leader tells the nodes to keep in a prune."""
+    request = control.CallNodesRequest(call={"volume_prune": {}})
+    await cluster.manager.control.CallNodes(request, None)
+    return list(request.call.volume_prune.keep)
+
+
 def member_of(team: str) -> Caller:
     return Caller(CallerKind.USER, "ci", user_role=UserRole.DEPLOY, team=team)
 
@@ -88,6 +95,7 @@ async def set_availability(cluster: Cluster, node_id: str, availability: str, *,
     await asyncio.sleep(15)
 
 
+BOX = {"image": "box"}
 SIDECAR = {"side": {"image": "redis", "network_mode": "service:web"}}
 SHAPES: dict[str, tuple[dict[str, Any], int]] = {
     "one replica": ({}, 1),
@@ -254,7 +262,7 @@ def test_scaling_down_keeps_volumes_but_blocks_no_drain() -> None:
     simulate(scenario, shop(deploy={"replicas": 3}))
 
 
-def test_a_path_is_given_up_only_when_the_update_succeeds() -> None:
+def test_a_service_is_untied_only_when_the_update_succeeds() -> None:
     """A failed release with a tmpfs returns to the data. A successful one unties the service."""
     rolls_back = {"update_config": {"failure_action": "rollback"}}
 
@@ -265,10 +273,98 @@ def test_a_path_is_given_up_only_when_the_update_succeeds() -> None:
         assert mounted(cluster) == first
         await cluster.deploy(shop(2, tmpfs=["/data"], deploy=rolls_back))
         await asyncio.sleep(60)
-        assert not owned(cluster)
+        assert not mounted(cluster)
         assert not cluster.web.has_anonymous_volumes
 
     simulate(scenario, shop(deploy=rolls_back))
+
+
+DROPS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "image": ({}, {"image": "box"}),
+    "tmpfs": ({}, {"tmpfs": ["/data"]}),
+    "file": ({"image": "box", "volumes": ["/data"]}, {"image": "box"}),
+    "replicas": ({"deploy": {"replicas": 3}}, {"image": "box", "deploy": {"replicas": 3}}),
+    "global": ({"deploy": {"mode": "global"}}, {"image": "box", "deploy": {"mode": "global"}}),
+    "sidecar": ({"image": "box", "others": SIDECAR}, {"image": "box", "others": {"side": SIDECAR["side"] | BOX}}),
+}
+
+
+@pytest.mark.parametrize(("before", "after"), DROPS.values(), ids=DROPS)
+def test_a_rollback_gets_back_a_volume_that_an_update_has_dropped(
+    before: dict[str, Any], after: dict[str, Any]
+) -> None:
+    """A prune spares the volume meanwhile, also after further updates."""
+
+    async def scenario(cluster: Cluster) -> None:
+        first = mounted(cluster)
+        for version in (2, 3):
+            await cluster.deploy(shop(version, **after))
+            await asyncio.sleep(90)
+            assert not mounted(cluster)
+        assert {volume for _, volume in first.values()} <= set(await spared_by_prune(cluster))
+        response = await roll_back(cluster, to=1)
+        await asyncio.sleep(90)
+        assert mounted(cluster) == first
+        assert "gets back the data" in " ".join(response.warnings)
+        assert cluster.web.has_anonymous_volumes
+
+    simulate(scenario, shop(**before))
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_volume_that_is_kept_for_a_rollback_does_not_tie_its_replica(*, is_moved: bool) -> None:
+    """The replica leaves the volume's node when that is down, but a rollback waits for the data."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((node_id, volume),) = mounted(cluster).values()
+        await cluster.deploy(shop(2, image="box"))
+        await asyncio.sleep(60)
+        if is_moved:
+            next(agent for agent in cluster.agents if agent.node_id == node_id).volumes.volumes.add(name=volume)
+            node_id = min({"node0", "node1", "node2"} - {node_id})
+            with willing_nodes():
+                await transfer_outputs(cluster, Transfer(kind=Transfer.KIND_MOVE, name=volume, target=node_id))
+        await disconnect(cluster, node_id)
+        await cluster.deploy(shop(3, image="box"))
+        await asyncio.sleep(60)
+        assert [task.status.state for task in live(cluster)] == [task_states.RUNNING]
+        await roll_back(cluster, to=1)
+        assert not mounted(cluster)
+        next(agent for agent in cluster.agents if agent.node_id == node_id).connected = True
+        await asyncio.sleep(120)
+        assert list(mounted(cluster).values()) == [(node_id, volume)]
+
+    simulate(scenario, shop())
+
+
+def test_a_dropped_volume_is_given_up_with_the_last_release_that_mounts_it() -> None:
+    """A prune may then delete it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((_, volume),) = mounted(cluster).values()
+        for version in range(2, 15):
+            await cluster.deploy(shop(version, image="box"))
+            await asyncio.sleep(30)
+        assert not owned(cluster)
+        assert volume not in await spared_by_prune(cluster)
+
+    simulate(scenario, shop())
+
+
+def test_a_deploy_warns_if_a_new_image_starts_without_the_volume_that_is_kept_for_a_rollback() -> None:
+    """A replica has only one volume at each path."""
+
+    async def scenario(cluster: Cluster) -> None:
+        ((_, volume),) = mounted(cluster).values()
+        await cluster.deploy(shop(2, image="box"))
+        await asyncio.sleep(60)
+        cluster.behaviour.image_volumes["newer"] = ("/data",)
+        response = await cluster.manager.control.stacks.apply(control.ApplyStackRequest(spec=shop(image="newer")))
+        assert f"orch volume export {volume} " in " ".join(response.warnings)
+        await asyncio.sleep(60)
+        assert owned(cluster) == set(mounted(cluster).values())
+
+    simulate(scenario, shop())
 
 
 def test_renewing_replaces_only_the_tasks_with_volumes_and_only_once() -> None:
@@ -459,7 +555,7 @@ def test_only_the_team_of_the_stack_may_export_a_volume(*, is_given_up: bool) ->
         if is_given_up:
             await cluster.deploy(shop(volumes=["data:/data"]))
             await asyncio.sleep(60)
-            assert not owned(cluster)
+            assert not mounted(cluster)
 
         def export_as(team: str) -> None:
             caller = member_of(team)

@@ -19,7 +19,7 @@ from orch_manager.releases.revision_choice import is_lost, note_lost, takes_volu
 from orch_manager.releases.rollback import with_automatic_rollback
 from orch_manager.releases.stack_releases import mark_undone, service_declaration
 from orch_manager.state import job_starts, task_states
-from orch_manager.state.volumes.anonymous import give_up_unmounted, with_replica_volumes
+from orch_manager.state.volumes.anonymous import release_unmounted, with_replica_volumes
 from orch_manager.store.schema import copy_of
 from orch_manager.store.transaction import Transaction
 from orch_model.services.modes import is_standalone
@@ -172,8 +172,8 @@ def write_update_state(transaction: Transaction, service: Service, change: Updat
     if change.canary is not None:
         update.canary = change.canary
     transaction.stage(edited)
-    if change.step is UpdateStep.COMPLETE and edited.has_anonymous_volumes:
-        give_up_unmounted(transaction, edited)
+    if change.step is UpdateStep.COMPLETE and edited.keeps_anonymous_volumes:
+        release_unmounted(transaction, edited)
 
 
 def _roll_back(transaction: Transaction, main: Service, sidecars: list[Service], message: str) -> Service:

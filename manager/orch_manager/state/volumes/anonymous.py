@@ -1,6 +1,7 @@
 """Keeps the anonymous volumes of a stack's replicas from one task to the next (decision 123).
 
-A replica owns a volume while a `VolumeCopy` has its `anonymous_path`. Giving the volume up leaves an unused copy, which
+A replica owns a volume while a `VolumeCopy` has its `anonymous_path`. After an update that no longer mounts the volume,
+the replica still owns it for as long as a rollback would mount it. Giving the volume up leaves an unused copy, which
 `orch volume prune` and `orch stack rm --volumes` delete.
 """
 
@@ -17,10 +18,11 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.services.constraints import constraints_of, first_violated
 from orch_model.services.modes import JOB_MODES, is_global, slot_of
-from orch_model.volumes.anonymous import anonymous_name, covered_paths, kept_volumes
+from orch_model.services.releases import restorable_specs
+from orch_model.volumes.anonymous import anonymous_name, covered_paths, kept_volumes, mount_path
 from orch_proto import defaults
 from orch_proto.objects_pb2 import NODE_STOP_REASON_SHUTDOWN, Node, Service, Stack, Task, VolumeCopy
-from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ServiceSpec
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN, ContainerSpec, ServiceSpec
 
 
 def keeps_anonymous_volumes(spec: ServiceSpec) -> bool:
@@ -69,9 +71,30 @@ def reboot_deadline_ms(node: Node) -> int:
     return node.status.since_unix_ms + defaults.REBOOT_WAIT_MS
 
 
+def is_meant_for(copy: VolumeCopy, container: ContainerSpec) -> bool:
+    """Returns whether a replica hands one of its anonymous volumes to a container with this spec.
+
+    Only the node knows what an image declares, so any image gets a volume that the replica still mounts.
+    """
+    declarer = _declarer(container, copy.anonymous_path)
+    return declarer in copy.kept_for if copy.kept_for else bool(declarer)
+
+
+def _declarer(container: ContainerSpec, path: str) -> str:
+    """Returns what may declare a container's anonymous volume at a path, as an entry for `VolumeCopy.kept_for`.
+
+    Returns "" if the container mounts something else there.
+    """
+    if path in covered_paths(container):
+        return ""
+    if any(mount_path(mount.target) == path for mount in container.mounts):
+        return path
+    return container.image_digest or container.image
+
+
 def _is_needed(reader: StoreReader, task: Task, copy: VolumeCopy, now_ms: float) -> bool:
     """Returns whether a new task must mount one of its replica's anonymous volumes, and so must run on that node."""
-    if copy.state not in (CURRENT, LOST) or copy.anonymous_path in covered_paths(task.spec.container):
+    if copy.state not in (CURRENT, LOST) or not is_meant_for(copy, task.spec.container):
         return False
     service = reader.get(Service, task.service_id)
     if service is None or not task.slot or not is_replaceable(service) or copy.HasField("lock"):
@@ -110,7 +133,12 @@ def record_new(transaction: Transaction, task: Task) -> None:
         copy.anonymous_path = path
         copy.replicas.add(service_name=task.service_name, slots=[task.slot])
         transaction.create(copy)
-    if replica_copies(transaction, task):
+    for copy in replica_copies(transaction, task):
+        if copy.kept_for and copy.volume in task.anonymous_volumes.values():  # A rollback mounts the volume again.
+            mounted = copy_of(copy)
+            mounted.ClearField("kept_for")
+            transaction.update(mounted)
+    if any(not copy.kept_for for copy in replica_copies(transaction, task)):
         for edited in _marked_pod(transaction, service, has_volumes=True):
             transaction.update(edited)
 
@@ -129,6 +157,7 @@ def as_given_up(reader: StoreReader, copy: VolumeCopy) -> VolumeCopy:
     edited = copy_of(copy)
     edited.state = UNUSED
     edited.ClearField("anonymous_path")
+    edited.ClearField("kept_for")
     edited.ClearField("replicas")
     for entry in copy.replicas:
         for service in reader.find(Service, name=entry.service_name):
@@ -136,10 +165,10 @@ def as_given_up(reader: StoreReader, copy: VolumeCopy) -> VolumeCopy:
     return edited
 
 
-def give_up_unmounted(transaction: Transaction, main: Service) -> None:
-    """Gives up the anonymous volumes of a pod that its tasks no longer mount. The writes are staged.
+def release_unmounted(transaction: Transaction, main: Service) -> None:
+    """Unties a pod from the anonymous volumes that its tasks no longer mount, once an update has completed.
 
-    Call it only when an update has completed, so that the rollback of a failed update finds the data again.
+    Such a volume is kept for a rollback, or given up if no rollback would mount it. The writes are staged.
     """
     has_volumes = False
     for service in pod_services(transaction, main):
@@ -147,11 +176,27 @@ def give_up_unmounted(transaction: Transaction, main: Service) -> None:
         paths = {path for task in running for path in task.anonymous_volumes}
         for copy in service_copies(transaction, service.spec.annotations.name):
             if not running or copy.anonymous_path in paths or not transaction.has_room():
-                has_volumes = True
-            else:
-                transaction.stage(as_given_up(transaction, copy))
+                has_volumes = has_volumes or not copy.kept_for
+                continue
+            unmounted = _as_unmounted(transaction, service, copy)
+            if unmounted != copy:
+                transaction.stage(unmounted)
     for edited in _marked_pod(transaction, main, has_volumes=has_volumes):
         transaction.stage(edited)
+
+
+def _as_unmounted(reader: StoreReader, service: Service, copy: VolumeCopy) -> VolumeCopy:
+    """Returns the record of an anonymous volume that its service no longer mounts: kept for a rollback, or given up."""
+    stack = reader.get(Stack, service.stack_id) or Stack()
+    name, path = service.spec.annotations.name, copy.anonymous_path
+    earlier = (spec.task.container for spec in restorable_specs([service], [stack]) if spec.annotations.name == name)
+    declarers = {_declarer(container, path) for container in earlier if is_meant_for(copy, container)}
+    declarers.discard(_declarer(service.spec.task.container, path))
+    if not declarers:
+        return as_given_up(reader, copy)
+    edited = copy_of(copy)
+    edited.kept_for[:] = sorted(declarers)
+    return edited
 
 
 def _marked_pod(reader: StoreReader, service: Service, *, has_volumes: bool) -> Iterator[Service]:

@@ -447,6 +447,7 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
     if len(lost) == 1:
         successor.is_shared = lost[0].is_shared
         successor.anonymous_path = lost[0].anonymous_path
+        successor.kept_for[:] = lost[0].kept_for
         for entry in lost[0].replicas:
             _add_slots(successor, entry.service_name, entry.slots)
     for copy in lost:
@@ -546,8 +547,11 @@ def record_restored(
     new.ClearField("standby")
     new.ClearField("conversion_failure")
     for old in replaced:
-        new.anonymous_path = new.anonymous_path or old.anonymous_path
+        if not new.anonymous_path:
+            new.anonymous_path = old.anonymous_path
+            new.kept_for[:] = old.kept_for
         old.ClearField("anonymous_path")
+        old.ClearField("kept_for")
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
         old.state = STALE if is_contained else DIVERGED
