@@ -98,14 +98,11 @@ class Command(StreamForwarder):
 
     def _fields(self) -> dict[str, Any]:
         call = self._call
-        env = list(call.env)
-        if call.tty and not any(entry.startswith("TERM=") for entry in env):
-            env.append("TERM=xterm")
         return {
             "id": call.task_id,
             "owner": self._owner,
             "args": list(call.command),
-            "env": env,
+            "env": list(call.env),
             "user": call.user,
             "cwd": call.working_dir,
             "terminal": call.tty,

@@ -224,7 +224,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     host_uid, host_gid = userns.host_owner(process, uid, gid)
     execute.enter_working_directory(process["cwd"], create=True)
     identity.set_rlimits(process["rlimits"], warnings)
-    env = execute.environment(process["env"], home)
+    env = execute.environment(process["env"], home, has_terminal=plan["terminal"] is not None)
     cover_descriptors(plan, host_uid, warnings)
     master = -1
     size = plan["terminal"]

@@ -70,7 +70,7 @@ def run_exec_child(
         host_uid, host_gid = userns.host_owner(process, uid, gid)
         execute.enter_working_directory(process["cwd"], create=False)
         identity.set_rlimits(process["rlimits"], [])
-        env = execute.environment(process["env"], home)
+        env = execute.environment(process["env"], home, has_terminal=console >= 0)
         if console >= 0:
             master, slave = terminal.open_terminal(*terminal_size)
             terminal.take_control(slave, host_uid)

@@ -21,16 +21,19 @@ _set_handler = calls.function("signal", c_int, c_void_p, result=c_void_p)
 _set_mask = calls.function("sigprocmask", c_int, c_char_p, c_void_p)
 
 
-def environment(entries: list[str], home: str) -> dict[str, str]:
+def environment(entries: list[str], home: str, *, has_terminal: bool = False) -> dict[str, str]:
     """Converts `NAME=value` entries into the environment of a container's process.
 
-    As in Docker, HOME defaults to `home`, the user's home directory from /etc/passwd.
+    As in Docker, HOME defaults to `home`, the user's home directory from /etc/passwd. TERM has a default only for a
+    process on a terminal, so the commands that are run in its container do not inherit it.
     """
     result: dict[str, str] = {}
     for entry in entries:
         name, _, value = entry.partition("=")
         result[name] = value
     result.setdefault("HOME", home)
+    if has_terminal:
+        result.setdefault("TERM", "xterm")
     return result
 
 

@@ -116,6 +116,23 @@ def test_terminal(node: RuntimeNode, client: RuntimeClient, *, init: bool) -> No
     assert "42\r\n" in node.output(plan["id"])
 
 
+@pytest.mark.parametrize("own", ["", "vt100"])
+def test_only_a_process_on_a_terminal_gets_a_default_term(node: RuntimeNode, client: RuntimeClient, own: str) -> None:
+    """As in Docker, a command without a terminal inherits TERM only if the container's settings have it."""
+
+    def change(config: ContainerConfig) -> None:
+        with_terminal(config)
+        if own:
+            config.env.append(f"TERM={own}")
+
+    plan = node.plan(["sh", "-c", 'echo "[$TERM]"; read -r line'], change=change, stdin=True)
+    client.run(plan)
+    wait_for(lambda: "]" in node.output(plan["id"]), "the output")
+    assert f"[{own or 'xterm'}]" in node.output(plan["id"])
+    assert client.exec(plan["id"], ["sh", "-c", 'echo "[$TERM]"']).output == f"[{own}]\n"
+    client.delete(plan["id"], force=True)
+
+
 def test_prompt_is_not_buffered(node: RuntimeNode, client: RuntimeClient) -> None:
     """Attached clients see incomplete lines immediately, while the log contains whole lines."""
     plan = node.plan(["sh", "-c", "read x; printf 'name? '; read name; echo hello $name"], stdin=True)

@@ -83,6 +83,8 @@ def test_terminal(client: RuntimeClient, sleeper: Plan) -> None:
     """A command on a terminal sees the window size, resizes and Ctrl-C."""
     terminal = Terminal(client, sleeper["id"], ["sh"], rows=33, columns=99, env=["PS1=ready: "])
     read_until(terminal.fd, b"ready: ")
+    os.write(terminal.fd, b'echo "[$TERM]"\n')
+    read_until(terminal.fd, b"[xterm]")
     os.write(terminal.fd, b"readlink /proc/self/fd/0; echo $((1+1))\n")
     assert b"/dev/pts/" in read_until(terminal.fd, b"2\r\n")
     size = struct.unpack("4H", fcntl.ioctl(terminal.fd, termios.TIOCGWINSZ, b"\0" * 8))

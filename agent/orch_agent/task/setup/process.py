@@ -26,12 +26,10 @@ def arguments(spec: specs.ContainerSpec, image: ImageConfig) -> tuple[str, ...]:
 def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list[str]:
     """Returns the environment of a task's main process as ``NAME=value`` entries.
 
-    The runtime adds a default for HOME later, because it is the runtime that resolves the user.
+    The runtime adds the defaults for HOME and TERM later, because they depend on each process's user and terminal.
     """
     spec = task.spec.container
     variables = {"PATH": DEFAULT_PATH, "HOSTNAME": task_hostname(task, node)}
-    if spec.tty:
-        variables["TERM"] = "xterm"
     for entry in (*image.env, *(expand(entry, task, node) for entry in spec.env)):
         name, separator, value = entry.partition("=")
         if separator:

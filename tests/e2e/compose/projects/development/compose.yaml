@@ -21,8 +21,6 @@ services:
     image: busybox:1
     stdin_open: true
     tty: true
-    environment:
-      TERM: xterm-256color
     stop_grace_period: 1s
     working_dir: /src
     volumes:
