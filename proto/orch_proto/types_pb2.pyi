@@ -802,7 +802,9 @@ class TaskStatus(_message.Message):
     image_id: _builtins.str
     """The ID of a standalone container's image, once the container is prepared. The image's tag may have moved since."""
     has_anonymous_volume: _builtins.bool
-    """Whether the prepared task has an anonymous volume, which its image may have declared."""
+    """Whether the prepared task has an anonymous volume, which its image may have declared. Unlike `anonymous_paths`, it
+    also covers the volumes that no replica keeps, such as those of services from Docker's API, and 0.2.0 reports it.
+    """
     outlasted_grace_period: _builtins.bool
     """Whether the container had to be killed, because it did not exit within its grace period after the stop signal."""
     @_builtins.property

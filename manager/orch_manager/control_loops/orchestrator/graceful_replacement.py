@@ -13,7 +13,7 @@ from typing import TypeGuard
 
 from orch_manager.control_loops.orchestrator.decisions import Action, Decisions, ServiceContext, SetDesired
 from orch_manager.state import task_states
-from orch_manager.state.volumes.copies import stays_with_volumes
+from orch_manager.state.volumes.copies import has_data_on_nodes
 from orch_model.services import restart
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, progress_deadline_ms
 from orch_model.services.stop_delay import has_polling_proxy
@@ -47,7 +47,7 @@ def evictions_to_defer(context: ServiceContext, by_slot: Mapping[Slot, Sequence[
     starts_first = drains_start_first(context)
     if not starts_first and not _keeps_last_task(spec):
         return {}
-    if is_global(context.service) or stays_with_volumes(spec.task) or context.service.has_anonymous_volumes:
+    if is_global(context.service) or has_data_on_nodes(context.service):
         return {}  # no replacement can run on another node
     serving = serving_tasks(context)
     policy = spec.task.restart

@@ -42,7 +42,7 @@ from orch_manager.releases.revision_choice import (
     shares_slots,
 )
 from orch_manager.state import task_states
-from orch_manager.state.volumes.copies import stays_with_volumes
+from orch_manager.state.volumes.copies import has_data_on_nodes
 from orch_model.services import restart
 from orch_model.services.canary import has_canary
 from orch_model.services.constraints import constraints_of, first_violated
@@ -473,7 +473,7 @@ def _slots_to_remove(slots: Slots, occupied: set[Slot]) -> list[Slot]:
     Slots without a running task go first, then outdated slots, then slots on the most crowded nodes, with the highest
     slot number first. Canaries are left out. A service that stays with its volumes simply loses its highest slots.
     """
-    if stays_with_volumes(slots.spec.task) or slots.service.has_anonymous_volumes:
+    if has_data_on_nodes(slots.service):
         # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
         return sorted(occupied, reverse=True)
     if slots.new_revision_slots and not _is_paused(slots):

@@ -22,9 +22,9 @@ from orch_manager.state.volumes.anonymous import with_replica_volumes
 from orch_manager.state.volumes.copies import (
     CURRENT,
     copies_of,
+    has_data_on_nodes,
     local_volumes,
     node_name,
-    stays_with_volumes,
     volume_sources,
 )
 from orch_manager.store.tables import StoreReader
@@ -60,9 +60,9 @@ class Replica:
 
 def follows_data(service: Service) -> bool:
     """Returns whether a service's tasks are scheduled onto the nodes that have their local volumes."""
-    spec = service.spec.task
-    has_anonymous = service.has_anonymous_volumes and not spec.placement.ignore_volume_location
-    return not service.pending_delete and not is_global(service) and (has_anonymous or stays_with_volumes(spec))
+    if service.pending_delete or is_global(service) or service.spec.task.placement.ignore_volume_location:
+        return False
+    return has_data_on_nodes(service)
 
 
 def serving_revisions(service: Service) -> list[Service]:

@@ -65,6 +65,11 @@ def stays_with_volumes(spec: TaskSpec) -> bool:
     return not spec.placement.ignore_volume_location and bool(volume_sources(spec))
 
 
+def has_data_on_nodes(service: Service) -> bool:
+    """Returns whether a service's replicas return to the nodes that have their named or anonymous volumes."""
+    return service.has_anonymous_volumes or stays_with_volumes(service.spec.task)
+
+
 def local_volumes(task: Task) -> list[str]:
     """Returns the names of a task's `named_volumes`, followed by the anonymous volumes that its replica keeps."""
     return named_volumes(task) + sorted(task.anonymous_volumes.values())
