@@ -10,6 +10,7 @@ from typing import Final
 
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
+from orch._images.build_volumes import predict_volumes
 from orch._images.stack_builds import plan_builds
 from orch._local_logins import local_logins
 from orch._relative_mounts.replacement import Replacement, replace_relative_mounts
@@ -54,7 +55,12 @@ class PreparedDeploy:
         """Asks the leader for the plan of this deploy, whose images have yet to be built and shipped."""
         stack = self.replacement.stack
         shipped = [image.reference for image in await missing_images(self.connection, self.replacement.images)]
-        preview = ApplyStackRequest(images_to_build=[*built_references(stack.spec, stack.builds), *shipped])
+        built = built_references(stack.spec, stack.builds)
+        preview = ApplyStackRequest(images_to_build=[*built, *shipped])
+        volumes = await predict_volumes(self.connection, self.builds)
+        for image in built:
+            if paths := volumes.get(tagged_name(image)):
+                preview.volumes_to_build.add(image=image, paths=sorted(paths))
         preview.MergeFrom(self.request)
         with locating_refusals(stack), rpc_errors(f"plan the stack {stack.spec.name}"):
             return await self.connection.control.PlanStack(preview, timeout=APPLY_TIMEOUT_S)

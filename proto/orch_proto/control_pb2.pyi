@@ -198,6 +198,7 @@ class ApplyStackRequest(_message.Message):
     ATOMIC_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     RENEW_ANONYMOUS_VOLUMES_FIELD_NUMBER: _builtins.int
+    VOLUMES_TO_BUILD_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     """Who deploys the stack. The manager sets this to the caller's name."""
@@ -253,6 +254,10 @@ class ApplyStackRequest(_message.Message):
         plan does not compare them.
         """
 
+    @_builtins.property
+    def volumes_to_build(self) -> _containers.RepeatedCompositeFieldContainer[Global___BuiltImageVolumes]:
+        """PlanStack only: the volumes that the `images_to_build` will declare, as far as the client knows them."""
+
     def __init__(
         self,
         *,
@@ -274,14 +279,39 @@ class ApplyStackRequest(_message.Message):
         atomic_timeout_ms: _builtins.int = ...,
         force: _builtins.bool = ...,
         renew_anonymous_volumes: _builtins.bool = ...,
+        volumes_to_build: _abc.Iterable[Global___BuiltImageVolumes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rollback", b"rollback", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "is_manual_change", b"is_manual_change", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atomic_timeout_ms", b"atomic_timeout_ms", "author", b"author", "confirm_grants", b"confirm_grants", "force", b"force", "if_absent", b"if_absent", "if_release", b"if_release", "images_to_build", b"images_to_build", "inactive_services", b"inactive_services", "is_manual_change", b"is_manual_change", "logins", b"logins", "may_finish", b"may_finish", "prune", b"prune", "renew_anonymous_volumes", b"renew_anonymous_volumes", "request_id", b"request_id", "resolve_image", b"resolve_image", "rollback", b"rollback", "source", b"source", "spec", b"spec", "volumes_to_build", b"volumes_to_build"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ApplyStackRequest: _TypeAlias = ApplyStackRequest  # noqa: Y015
+
+@_typing.final
+class BuiltImageVolumes(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    image: _builtins.str
+    """One of ApplyStackRequest.images_to_build."""
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        image: _builtins.str = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BuiltImageVolumes: _TypeAlias = BuiltImageVolumes  # noqa: Y015
 
 @_typing.final
 class StackRollback(_message.Message):

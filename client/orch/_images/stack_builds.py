@@ -21,6 +21,7 @@ from orch_model.builds.errors import DockerfileError
 from orch_model.builds.events import BuildEvent
 from orch_model.builds.order import OrderedBuild, base_label, order_builds, used_images
 from orch_model.builds.spec import Build, BuildResult, is_remote
+from orch_model.builds.volumes import declared_volumes
 from orch_model.images.origins import is_in_no_registry
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -42,11 +43,13 @@ async def plan_builds(connection: Connection, builds: Sequence[Build]) -> list[O
     by_name: dict[str, Build] = {}
     for build in builds:
         by_name.setdefault(tagged_name(build.image), build)
-    uses = {}
+    uses, volumes = {}, {}
     for build in by_name.values():
         try:
             require_secrets(build)
-            uses[build.image] = await asyncio.to_thread(used_images, build, await read_dockerfile(build))
+            dockerfile = await read_dockerfile(build)
+            uses[build.image] = await asyncio.to_thread(used_images, build, dockerfile)
+            volumes[build.image] = await asyncio.to_thread(declared_volumes, build, dockerfile)
         except DockerfileError as error:
             raise FailedPrecondition(f"cannot build {build.image}", str(error)) from error
         except InvalidArgument as error:
@@ -57,7 +60,7 @@ async def plan_builds(connection: Connection, builds: Sequence[Build]) -> list[O
         what = f"{image} is built on the previous {base}"
         advice = "to prevent that, move what they share to a third image"
         connection.on_notice(Notice(what, "their builds use each other's images", advice, is_warning=True))
-    return ordered
+    return [replace(each, volumes=volumes[each.build.image]) for each in ordered]
 
 
 async def run_builds(

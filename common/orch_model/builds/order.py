@@ -6,16 +6,15 @@ In this module, a *base* of a build is any image that it uses, whether in ``FROM
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 
 from orch_model.access.image_scope import tagged_name
 from orch_model.builds.dockerfile import mount_specs, stages
-from orch_model.builds.dockerfile.parser import Dockerfile
+from orch_model.builds.dockerfile.parser import Dockerfile, Instruction
 from orch_model.builds.errors import DockerfileError
-from orch_model.builds.expand import ExpansionError, expand
 from orch_model.builds.spec import IMAGE, Build
+from orch_model.builds.volumes import DeclaredVolumes
 
 #: The architectures for which a Dockerfile is evaluated. A Dockerfile may choose its images by ``TARGETARCH``, and the
 #: client does not know which node will build it.
@@ -31,6 +30,7 @@ class OrderedBuild:
     bases: Mapping[str, str]
     #: The `tagged_name` of each image that the build uses by its tag, and that none of the stack's builds produces.
     outside_bases: Sequence[str]
+    volumes: DeclaredVolumes = field(default_factory=DeclaredVolumes)
 
     def pinned(self, image_ids: Mapping[str, str]) -> Build:
         """Returns a copy of the build in which each base image is pinned to its ID, so no other image can be used.
@@ -92,32 +92,13 @@ def _images(plan: stages.BuildPlan, build: Build) -> Iterator[str]:
         if stage.base_index is None and stage.base not in (stages.SCRATCH, *plan.named):
             yield stage.base
         environment = environments[stage.index] = dict(environments[stage.base_index])
-        for name in _origins(plan, stage, build.build_args, environment):
+        for name in stages.expanded_words(plan, stage, build.build_args, environment, _origins):
             if name and name.lower() not in plan.named and not plan.earlier(name, stage):
                 yield name
 
 
-def _origins(
-    plan: stages.BuildPlan, stage: stages.Stage, build_args: Mapping[str, str], environment: dict[str, str]
-) -> Iterator[str]:
-    """Yields the ``from=`` values of a stage's instructions, with their variables expanded.
-
-    As a side effect, the stage's ``ENV`` variables are added to `environment`.
-    """
-    escape = plan.dockerfile.escape
-    args: dict[str, str] = {}
-    for item in stage.instructions:
-        variables = {**environment, **args}
-        # A line may need a variable from the base image, which only the node knows.
-        with suppress(ExpansionError, DockerfileError):
-            if item.keyword == "ARG":
-                stages.declare_args(item, args, build_args, plan.global_args, plan.dockerfile, environment=environment)
-            elif item.keyword == "ENV":
-                for name, value in zip(item.args[::2], item.args[1::2], strict=True):
-                    environment[name] = expand(value, variables, escape=escape)
-                    args.pop(name, None)
-            for word in (item.flags.get("from", ""), *mount_specs.origins(item)):
-                yield expand(word, variables, escape=escape)
+def _origins(instruction: Instruction) -> tuple[str, ...]:
+    return (instruction.flags.get("from", ""), *mount_specs.origins(instruction))
 
 
 def order_builds(

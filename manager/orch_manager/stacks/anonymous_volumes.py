@@ -35,7 +35,7 @@ def anonymous_paths(reader: StoreReader, spec: ServiceSpec, images: ImageVolumes
     if declared is None:
         copies = service_copies(reader, spec.annotations.name)
         declared = [copy.anonymous_path for copy in copies if is_meant_for(copy, container)]
-    paths = {*declared, *(mount.target for mount in container.mounts)}
+    paths = {*declared, *images.get(container.image, ()), *(mount.target for mount in container.mounts)}
     return sorted(set(map(mount_path, paths)) - covered_paths(container))
 
 

@@ -163,6 +163,7 @@ class StackApi:
         what = f"cannot plan stack {request.spec.name}"
         request, restored = await self._with_restored_spec(request, what)
         facts = await self._prepare(request, what, restored, unbuilt=request.images_to_build, read_only=read_only)
+        facts.volumes = {each.image: each.paths for each in request.volumes_to_build} | dict(facts.volumes)
         with translate_errors(what):
             await self._store.read_barrier()
         return await in_thread(self._store, lambda: self._plan(request, facts, restored, read_only=read_only))

@@ -420,6 +420,23 @@ def test_the_plan_names_the_data_and_the_remedies() -> None:
     simulate(scenario, shop())
 
 
+def test_the_volumes_of_a_built_image_are_named_before_and_after_its_first_build() -> None:
+    """The plan gets them from the client, and the deploy reads them from the image."""
+
+    async def scenario(cluster: Cluster) -> None:
+        stacks, spec = cluster.manager.control.stacks, shop(others={"app": {"image": "app"}})
+        preview = control.ApplyStackRequest(spec=spec, images_to_build=["app"])
+        preview.volumes_to_build.add(image="app", paths=["/uploads"])
+        planned = await stacks.plan(preview)
+        cluster.behaviour.image_volumes["app"] = ("/uploads",)
+        applied = await stacks.apply(control.ApplyStackRequest(spec=spec))
+        for changes in (planned.changes, applied.changes):
+            (app,) = [change for change in changes if change.name == "shop_app"]
+            assert "The data in /uploads is in an anonymous volume" in " ".join(app.compose_differences)
+
+    simulate(scenario, shop())
+
+
 @pytest.mark.parametrize("kind", [Transfer.KIND_MOVE, Transfer.KIND_EVACUATE])
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_a_move_takes_the_volumes_of_a_pod_along(kind: Any, replicas: int) -> None:

@@ -1,6 +1,7 @@
 """Splits a Dockerfile into stages and resolves their bases, dependencies and build arguments."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from orch_model.builds.dockerfile import mount_specs
@@ -197,6 +198,33 @@ def declare_args(
             args[name] = global_args[name]
         if len(args) > ARGS_MAX:
             raise dockerfile.error(instruction.line, f"there are more than {ARGS_MAX} arguments")
+
+
+def expanded_words(
+    plan: BuildPlan,
+    stage: Stage,
+    build_args: Mapping[str, str],
+    environment: dict[str, str],
+    words_of: Callable[[Instruction], Iterable[str]],
+) -> Iterator[str]:
+    """Yields the words that `words_of` selects from each of a stage's instructions, with their variables expanded.
+
+    As a side effect, the stage's ``ENV`` variables are added to `environment`.
+    """
+    escape = plan.dockerfile.escape
+    args: dict[str, str] = {}
+    for item in stage.instructions:
+        variables = {**environment, **args}
+        # A line may need a variable from the base image, which only the node knows.
+        with suppress(ExpansionError, DockerfileError):
+            if item.keyword == "ARG":
+                declare_args(item, args, build_args, plan.global_args, plan.dockerfile, environment=environment)
+            elif item.keyword == "ENV":
+                for name, value in zip(item.args[::2], item.args[1::2], strict=True):
+                    environment[name] = expand(value, variables, escape=escape)
+                    args.pop(name, None)
+            for word in words_of(item):
+                yield expand(word, variables, escape=escape)
 
 
 def _stage(

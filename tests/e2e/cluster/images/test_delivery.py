@@ -128,6 +128,26 @@ def test_built_images_are_delivered(separate_stores: Playground, busybox: str) -
 
 
 @pytest.mark.long
+def test_a_plan_names_the_volumes_of_an_unbuilt_image(separate_stores: Playground, tmp_path: Path) -> None:
+    """They come from its Dockerfile, from a base that the stack builds, and from one on a node. The deploy agrees."""
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nVOLUME /a\n")
+    separate_stores.orch("build", "-t", "localhost:1/bottom", str(tmp_path))
+    (tmp_path / "compose.yaml").write_text("""
+name: unbuilt
+services:
+  app: {build: {dockerfile_inline: "FROM localhost:1/middle\\nVOLUME /c"}, command: [app], deploy: {replicas: 0}}
+  middle:
+    image: localhost:1/middle
+    build: {dockerfile_inline: "FROM localhost:1/bottom\\nVOLUME /b"}
+    command: [middle]
+    deploy: {replicas: 0}
+""")
+    for command in ("plan", "deploy"):
+        result = separate_stores.orch(command, "-c", str(tmp_path / "compose.yaml"), ok=False)
+        assert "The data in /a, /b, /c is in an anonymous volume" in result.stdout, result.stderr
+
+
+@pytest.mark.long
 def test_an_image_is_built_on_the_new_base(separate_stores: Playground, tmp_path: Path, busybox: str) -> None:
     """A deploy rebuilds what builds on a new image, even with ``pull``, and does not store the builds' secret."""
     (tmp_path / "busybox").write_bytes(Path(busybox).read_bytes())
