@@ -570,9 +570,10 @@ def test_only_the_team_of_the_stack_may_export_a_volume(*, is_given_up: bool) ->
         node_id, volume = mounted(cluster)["shop_web", 1]
         next(agent for agent in cluster.agents if agent.node_id == node_id).volumes.volumes.add(name=volume)
         if is_given_up:
-            await cluster.deploy(shop(volumes=["data:/data"]))
+            request = control.ApplyStackRequest(spec=shop(volumes=["data:/data"]), renew_anonymous_volumes=True)
+            await cluster.manager.control.stacks.apply(request)
             await asyncio.sleep(60)
-            assert not mounted(cluster)
+            assert not owned(cluster)
 
         def export_as(team: str) -> None:
             caller = member_of(team)
