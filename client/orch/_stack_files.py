@@ -112,6 +112,7 @@ def stack_name(
 async def load_with_stored_variables(
     connection: Connection,
     files: Sequence[str | os.PathLike[str] | BinaryIO],
+    *,
     name: str = "",
     profiles: Iterable[str] = (),
     env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),

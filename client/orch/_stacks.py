@@ -117,7 +117,9 @@ class Stacks(Objects[Stack]):
             PermissionDenied: the stack belongs to another team, or has stored variables and the caller is a reader.
             StackFileError: the stack is not valid. `load_stack` lists the other errors.
         """
-        return await load_with_stored_variables(self._connection, files, name, profiles, env_files, environment)
+        return await load_with_stored_variables(
+            self._connection, files, name=name, profiles=profiles, env_files=env_files, environment=environment
+        )
 
     async def source(self, name: str) -> GetStackSourceResponse:
         """Returns the files and variables of the stack's release that serves. Pass the result to `edit_stack`.

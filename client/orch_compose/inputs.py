@@ -75,7 +75,7 @@ class Inputs:
             self._is_reading_content = False
 
     def source(self, compose_files: Iterable[StackFile], profiles: Iterable[str]) -> StackSource:
-        """Returns what was read as the source of a release. If that is too large, only the variables' names are kept."""
+        """Returns what was read as the source of a release. If that is too large, the result has no files."""
         variables = StackSource(stored_variables=self._stored, used_variables=sorted(self._used))
         source = StackSource(
             compose_files=compose_files,

@@ -100,21 +100,19 @@ def _keep_mount(before: LoadedStack, after: LoadedStack, running: StackSpec, mou
 
     Returns False if no running service has that path.
     """
-    running_containers = {service.annotations.name: service.task.container for service in running.services}
+    containers = {service.annotations.name: service.task.container for service in running.services}
     container = next(each for each in after.spec.services if each.annotations.name == mount.service).task.container
     bind = next(each for each in container.mounts if each.target == mount.target)
-    deployed = [
-        each for each in before.relative_mounts if each.path == mount.path and each.service in running_containers
-    ]
+    deployed = [each for each in before.relative_mounts if each.path == mount.path and each.service in containers]
     # The service's own mount comes first, because services may run different versions of a shipped file.
     for earlier in sorted(deployed, key=lambda each: (each.service, each.target) != (mount.service, mount.target)):
-        for secret in running_containers[earlier.service].secrets:
+        for secret in containers[earlier.service].secrets:
             if secret.file.path == earlier.target:
                 container.mounts.remove(bind)
                 container.secrets.add(secret_name=secret.secret_name, file=secret.file).file.path = mount.target
                 _declare_secret(after.spec, running, secret.secret_name)
                 return True
-        for replacement in running_containers[earlier.service].mounts:
+        for replacement in containers[earlier.service].mounts:
             if replacement.target == earlier.target:
                 bind.CopyFrom(replacement)
                 bind.target = mount.target

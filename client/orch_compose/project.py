@@ -452,7 +452,7 @@ def _read_secret_or_config(
         view.error(present[1] if present else "", what, "", f"set one of {', '.join(sources)} or external: true")
         return item, None
     with project.inputs.reading_content():
-        data = _read_source(view, present[0], item.name, project, limit, deferred)
+        data = _read_source(view, present[0], item.name, project, limit=limit, deferred=deferred)
     if data is not None and len(data) > limit:
         view.error(
             present[0],
@@ -465,7 +465,7 @@ def _read_secret_or_config(
 
 
 def _read_source(
-    view: MappingView, source: str, name: str, project: Project, limit: int, deferred: Report | None
+    view: MappingView, source: str, name: str, project: Project, *, limit: int, deferred: Report | None
 ) -> bytes | None:
     text = view.text(source, empty=True)
     if text is None:

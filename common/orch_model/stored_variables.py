@@ -72,9 +72,7 @@ def read_only_reason(stored: GetStackSourceResponse) -> tuple[str, str] | None:
     if source.used_variables or source.stored_variables:
         why = f"its files have more than {defaults.STACK_SOURCE_BYTES // defaults.KIB} KiB, so they were not stored"
         return why, "change its file and run `orch deploy`, or split the stack"
-    advice = (
-        "change it with the tool that created it, such as `docker stack deploy`, or run `orch deploy` with its file"
-    )
+    advice = "change it with the tool that created it, such as `docker stack deploy`, or use `orch deploy` from now on"
     return "it has no stored stack file", advice
 
 

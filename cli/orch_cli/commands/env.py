@@ -74,7 +74,7 @@ def _run_set(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
 
 
 def _assignment(word: str, number: int) -> tuple[str, str]:
-    """Parses the `number`th argument ``NAME=VALUE`` or ``NAME``. Errors do not quote it, because it may be a password."""
+    """Parses an argument ``NAME=VALUE`` or ``NAME``. Errors give its `number`, because it may be a password."""
     name, equals, value = word.partition("=")
     what = f"cannot set variable number {number}"
     if not VARIABLE_NAME.fullmatch(name):

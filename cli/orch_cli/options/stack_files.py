@@ -54,15 +54,25 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
-    """Calls `load` on the stack files that the command line names, and returns its result.
+    """Loads the stack files that the command line names without a cluster, and returns the result of `load`.
 
-    `load` takes the arguments of `orch.load_stack`. If it is a coroutine function, await the result inside
-    `printing_problems`.
+    `load` takes the arguments of `orch.load_stack`.
 
     Raises:
         UsageError: no file was found, or the stack name is ambiguous.
         CliError: the stack is not valid. Its problems have been printed.
     """
+    with _explaining_missing_file(), printing_problems():
+        return _call(load, arguments)
+
+
+async def load_files(arguments: argparse.Namespace, cluster: orch.Client) -> orch.LoadedStack:
+    """Like `read_files`, but returns the stack with the variables that the cluster has stored for it."""
+    with _explaining_missing_file(), printing_problems():
+        return await _call(cluster.stacks.load, arguments)
+
+
+def _call(load: Callable[..., T], arguments: argparse.Namespace) -> T:
     paths = [path for item in arguments.compose_file for path in item.split(",") if path]
     stack = arguments.stack
     words = list(arguments.words)
@@ -71,13 +81,20 @@ def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
             raise UsageError("more than one stack name was given", f"{' '.join(words)!r}", "specify a single name")
         stack = words.pop()
     paths += words
-    with printing_problems():
-        return load(
-            *map(_source, paths),
-            name=stack,
-            profiles=[name for item in arguments.profile for name in item.split(",")],
-            env_files=[*map(_source, arguments.env_file)],
-        )
+    return load(
+        *map(_source, paths),
+        name=stack,
+        profiles=[name for item in arguments.profile for name in item.split(",")],
+        env_files=[*map(_source, arguments.env_file)],
+    )
+
+
+@contextmanager
+def _explaining_missing_file() -> Iterator[None]:
+    try:
+        yield
+    except orch.NotFound as error:
+        raise UsageError(error.what, error.why, "for example: `orch deploy FILE`") from error
 
 
 @contextmanager
@@ -85,8 +102,6 @@ def printing_problems() -> Iterator[None]:
     """Returns a context manager that prints each problem of an invalid stack file, and then raises a `CliError`."""
     try:
         yield
-    except orch.NotFound as error:
-        raise UsageError(error.what, error.why, "for example: `orch deploy FILE`") from error
     except orch.StackFileError as error:
         for problem in error.problems:
             note(str(problem))

@@ -22,7 +22,7 @@ from orch_cli.errors import (
     warn,
 )
 from orch_cli.handler import CommandHandler
-from orch_cli.options.stack_files import add_file_options, printing_problems, read_files
+from orch_cli.options.stack_files import add_file_options, load_files
 from orch_cli.options.values import set_default_monitor
 from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
@@ -125,8 +125,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
 
 
 async def _load(cluster: orch.Client, arguments: argparse.Namespace) -> orch.LoadedStack:
-    with printing_problems():
-        stack = await read_files(arguments, cluster.stacks.load)
+    stack = await load_files(arguments, cluster)
     warn(*stack.warnings)
     set_default_monitor(stack.spec.services, arguments.monitor)
     return stack

@@ -65,6 +65,11 @@ def stays_with_volumes(spec: TaskSpec) -> bool:
     return not spec.placement.ignore_volume_location and bool(volume_sources(spec))
 
 
+def has_data_on_nodes(service: Service) -> bool:
+    """Returns whether a service's replicas return to the nodes that have their named or anonymous volumes."""
+    return service.has_anonymous_volumes or stays_with_volumes(service.spec.task)
+
+
 def local_volumes(task: Task) -> list[str]:
     """Returns the names of a task's `named_volumes`, followed by the anonymous volumes that its replica keeps."""
     return named_volumes(task) + sorted(task.anonymous_volumes.values())
@@ -447,6 +452,7 @@ def _end_loss(transaction: Transaction, successor: VolumeCopy) -> None:
     if len(lost) == 1:
         successor.is_shared = lost[0].is_shared
         successor.anonymous_path = lost[0].anonymous_path
+        successor.kept_for[:] = lost[0].kept_for
         for entry in lost[0].replicas:
             _add_slots(successor, entry.service_name, entry.slots)
     for copy in lost:
@@ -546,8 +552,11 @@ def record_restored(
     new.ClearField("standby")
     new.ClearField("conversion_failure")
     for old in replaced:
-        new.anonymous_path = new.anonymous_path or old.anonymous_path
+        if not new.anonymous_path:
+            new.anonymous_path = old.anonymous_path
+            new.kept_for[:] = old.kept_for
         old.ClearField("anonymous_path")
+        old.ClearField("kept_for")
         for entry in old.replicas:
             _add_slots(new, entry.service_name, entry.slots)
         old.state = STALE if is_contained else DIVERGED

@@ -53,10 +53,8 @@ def may_contain_password(release: StackRelease) -> bool:
     """Returns whether the Compose files of a release may contain a volume's password, so that readers get none."""
     hidden = StackRelease(spec=release.spec)
     hide_passwords(hidden)
-    texts = [file.text for file in release.source.compose_files]
-    return hidden.spec != release.spec or any(
-        "driver_opts" in text and _WRITTEN_PASSWORD.search(text) for text in texts
-    )
+    texts = [file.text for file in release.source.compose_files if "driver_opts" in file.text]
+    return hidden.spec != release.spec or any(map(_WRITTEN_PASSWORD.search, texts))
 
 
 def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
