@@ -50,7 +50,7 @@ from orch._usage import RequestCounts, Usage, UsageCurve
 from orch._volumes import Volumes
 from orch._watched_copy import WatchedChange, WatchedCopy
 from orch._web_ui import WebUi
-from orch_compose.loaded_stack import LoadedStack
+from orch_compose.loaded_stack import LoadedStack, StackName
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
@@ -158,6 +158,7 @@ __all__ = [
     "Snapshot",
     "SourceUnreadable",
     "StackFileError",
+    "StackName",
     "StackRemoval",
     "StackStateChange",
     "Stacks",

@@ -15,8 +15,7 @@ from types import ModuleType
 from typing import Any, BinaryIO
 
 from orch._connection.connection import Connection
-from orch_compose.loaded_stack import LoadedStack
-from orch_compose.stack_name import NameSource
+from orch_compose.loaded_stack import LoadedStack, StackName
 from orch_compose.syntax.report import ComposeError, Problem
 from orch_model.stored_variables import read_only_reason
 from orch_proto.control_pb2 import GetStackSourceRequest, GetStackSourceResponse
@@ -96,16 +95,15 @@ def stack_name(
     profiles: Iterable[str] = (),
     env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
     environment: Mapping[str, str] | None = None,
-) -> tuple[str, NameSource]:
+) -> StackName:
     """Returns the name of the stack that some files define, and where that name comes from.
 
     The arguments and errors are those of `load_stack`, but the files need only be valid YAML, and their variables may
     be missing.
     """
     with _loader() as loader:
-        found: tuple[str, NameSource] = loader.name_of(
-            loader.read_sources(files, name, profiles, env_files, environment)
-        )
+        sources = loader.read_sources(files, name, profiles, env_files, environment)
+        found: StackName = loader.name_of(sources)
     return found
 
 
@@ -121,7 +119,7 @@ async def load_with_stored_variables(
     """Implements `Stacks.load`."""
     with _loader() as loader:
         sources = await asyncio.to_thread(loader.read_sources, files, name, profiles, env_files, environment)
-        found_name, _ = await asyncio.to_thread(loader.name_of, sources)
+        found_name = (await asyncio.to_thread(loader.name_of, sources)).name
         stored = await read_source(connection, found_name, only_variables=True)
         if stored.is_redacted and stored.source.stored_variables:
             why = "it has stored variables, which a reader cannot see"
@@ -142,6 +140,7 @@ def edit_stack(
     *,
     variables: Mapping[str, str] = {},
     removed_variables: Collection[str] = (),
+    environment: Mapping[str, str] = {},
     files: Mapping[str, str] = {},
 ) -> LoadedStack:
     """Loads a stack from its stored source with a change, for `Stacks.plan` and `Stacks.deploy`. It needs no checkout.
@@ -153,6 +152,7 @@ def edit_stack(
         source: the result of `Stacks.source`. If the stack does not exist yet, a deploy of the result creates it.
         variables: the variables to store, by name.
         removed_variables: the names of the stored variables to remove.
+        environment: local values for the removed variables, as in a deploy. Its other variables are ignored.
         files: the new text of files of the source, by their path. For a new stack, these are its Compose files.
 
     Raises:
@@ -164,7 +164,7 @@ def edit_stack(
     check_editable(source, removed_variables)
     with _loader() as loader:
         stack: LoadedStack = loader.load_edited(
-            source, files=files, variables=variables, removed_variables=removed_variables
+            source, files=files, variables=variables, removed_variables=removed_variables, environment=environment
         )
     return stack
 

@@ -13,11 +13,10 @@ from typing import Any, BinaryIO, Final, NamedTuple
 from orch._objects import require_lists
 from orch_compose import loader
 from orch_compose.editing import load_edited
-from orch_compose.loaded_stack import LoadedStack
+from orch_compose.loaded_stack import LoadedStack, StackName
 from orch_compose.loader import LoadOptions, SourceFile
 from orch_compose.predefined import is_dotenv_disabled, listed
 from orch_compose.sources import DOTENV, SourceReader
-from orch_compose.stack_name import NameSource
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.nodes import to_plain
 from orch_compose.syntax.report import Problem, Report
@@ -39,8 +38,8 @@ class StackSources(NamedTuple):
     options: LoadOptions
 
 
-def name_of(sources: StackSources) -> tuple[str, NameSource]:
-    """Returns the stack's name and where it comes from. Raises `ComposeError` if a file cannot be parsed."""
+def name_of(sources: StackSources) -> StackName:
+    """Returns the stack's name. Raises `ComposeError` if a file cannot be parsed."""
     return loader.stack_name(sources.files, sources.options)
 
 

@@ -30,6 +30,7 @@ def load_edited(
     files: Mapping[str, str],
     variables: Mapping[str, str],
     removed_variables: Collection[str],
+    environment: Mapping[str, str] = {},
 ) -> LoadedStack:
     """Returns a stack as its stored source describes it after a change. `orch.edit_stack` explains the arguments.
 
@@ -39,6 +40,7 @@ def load_edited(
     name = stored.running.name
     old = stored.source
     new = _edited_source(old, files, variables, removed_variables)
+    new.local_variables.update({key: environment[key] for key in removed_variables if key in environment})
     problems = [Problem(None, "", text) for text in variable_problems(new.stored_variables)]
     if problems:
         raise ComposeError(problems)
@@ -104,7 +106,8 @@ def _with_advice(problem: Problem, stack: str) -> Problem:
     if problem.cause == Cause.UNREADABLE_FILE:
         return problem._replace(hint="to add a file, run orch deploy")
     if problem.cause == Cause.UNSET_VARIABLE:
-        return problem._replace(hint=f"store it with `orch env set {stack}`, or give it a default in the file")
+        advice = f"store it with `orch env set {stack}`, or give it a default in the file"
+        return problem._replace(hint=f"{advice}; `orch env rm` also takes a value from its environment")
     return problem
 
 

@@ -36,6 +36,16 @@ class RelativeMount(NamedTuple):
     mark: Mark
 
 
+class StackName(NamedTuple):
+    """The name of the stack that some files define."""
+
+    name: str
+    #: Where the name comes from, such as the command line or the directory name.
+    source: NameSource
+    #: The reasons to doubt the name, such as an unset variable in it.
+    warnings: tuple[Problem, ...]
+
+
 class ContentOrigin(NamedTuple):
     """Where a secret or config gets its content from, unless the stack file has that content."""
 

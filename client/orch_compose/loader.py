@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from orch_compose import project as projects
 from orch_compose.inputs import Inputs, ReadFile, project_path
-from orch_compose.loaded_stack import LoadedStack
+from orch_compose.loaded_stack import LoadedStack, StackName
 from orch_compose.predefined import listed, warn_about_ignored
 from orch_compose.service.build import build_secret_keys
 from orch_compose.service.pods import join_pods
@@ -107,19 +107,20 @@ def read_from_disk(path: str, limit: int) -> bytes:
         return stream.read(limit + 1)
 
 
-def stack_name(
-    files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk
-) -> tuple[str, NameSource]:
-    """Returns a stack's name and where it comes from. Unlike the rest of the stack, it needs no stored variables.
+def stack_name(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> StackName:
+    """Returns a stack's name. Unlike the rest of the stack, the name does not depend on stored variables.
 
     Raises:
         ComposeError: A file cannot be parsed, or the name is not valid.
     """
-    report = Report()
+    report = Report(warnings=list(options.warnings))
     raw, variables = _parse(files, options._replace(stored_variables={}), read_file, report)
-    found = _stack_name(raw, files[0].name, options, variables, report)
+    name, source = _stack_name(raw, files[0].name, options, variables, report)
+    for root in raw:
+        if "name" in root.entries and not options.stack:
+            interpolate(root.entries["name"], variables, "name", report, set())  # This reports unset variables.
     report.raise_if_problems()
-    return found
+    return StackName(name, source, tuple(report.warnings))
 
 
 def _parse(

@@ -90,6 +90,7 @@ def _assignment(word: str, number: int) -> tuple[str, str]:
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     _add_stack_argument(parser)
     parser.add_argument("names", nargs="+", metavar="NAME", help="name of a stored variable")
+    parser.epilog = "As in a deploy, the variable then gets its value from the environment, or the file's default."
     _add_change_options(parser)
 
 
@@ -104,7 +105,11 @@ async def _change(arguments: argparse.Namespace, variables: Mapping[str, str], r
     async with connect(arguments, waiter.on_notice) as cluster:
         source = await cluster.stacks.source(name)
         with printing_problems():
-            stack = orch.edit_stack(source, variables=variables, removed_variables=removed)
+            stack = orch.edit_stack(source, variables=variables, removed_variables=removed, environment=os.environ)
+        for variable in sorted(stack.source.local_variables.keys() & set(removed)):
+            note(f"{variable} now has the value from your environment, until the next deploy")
+        if source.release != source.current_release:
+            note(f"Starting from release {source.release}, because release {source.current_release} has not succeeded")
         plan = await cluster.stacks.plan(stack)
         warn(*stack.warnings, *plan.warnings)
         print("\n".join(format_plan(name, plan, with_compose_differences=False)), flush=True)

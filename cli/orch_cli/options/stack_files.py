@@ -10,7 +10,7 @@ from functools import partial
 from typing import BinaryIO, TypeVar
 
 import orch
-from orch_cli.errors import CliError, UsageError, note
+from orch_cli.errors import CliError, UsageError, note, warn
 
 T = TypeVar("T")
 
@@ -143,12 +143,13 @@ def stack_names(arguments: argparse.Namespace, words: Sequence[str]) -> list[str
         return names or [arguments.stack]
     selection = argparse.Namespace(compose_file=files, env_file=arguments.env_file, stack="", words=[], profile=[])
     try:
-        name, source = read_files(selection, orch.stack_name)
+        found = read_files(selection, orch.stack_name)
     except CliError as error:
         error.advice = advice
         raise
-    note(f"Using stack {name} (from {source})")
-    return [name]
+    warn(*found.warnings)
+    note(f"Using stack {found.name} (from {found.source})")
+    return [found.name]
 
 
 def _source(path: str) -> str | BinaryIO:

@@ -45,7 +45,7 @@ def orch_problems(path: Path) -> list[str]:
     files = [SourceFile(str(path), decode(path.read_bytes()))]
     options = LoadOptions(str(path.parent), os.environ, "test", frozenset("*"))
     try:
-        return list(validation.stack(build_stack(load_model(files, options), "", check_only=True).spec))
+        return list(validation.stack(build_stack(load_model(files, options), check_only=True).spec))
     except ComposeError as error:
         return str(error).splitlines()
 

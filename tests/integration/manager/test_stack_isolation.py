@@ -30,7 +30,7 @@ def with_password(password: str) -> control.ApplyStackRequest:
     container.secrets.add(secret_name="shop_key")
     mount = container.mounts.add(type=types.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")
     mount.volume.driver.options.update(options)
-    return control.ApplyStackRequest(spec=spec, source=f"driver_opts: {options}")
+    return control.ApplyStackRequest(spec=spec, source={"compose_files": [{"text": f"driver_opts: {options}"}]})
 
 
 async def drain(stream: Any) -> list[Any]:
@@ -65,6 +65,8 @@ def test_a_team_member_cannot_read_or_enter_another_stack(tmp_path: Path) -> Non
                 assert not (await stub.List(control.ListRequest(kind=kind), metadata=OUTSIDER)).objects
             with pytest.raises(NotFound), rpc_errors():
                 await stub.Get(control.GetRequest(kind=types.OBJECT_KIND_TASK, reference=task.id), metadata=OUTSIDER)
+            with pytest.raises(NotFound), rpc_errors():
+                await stub.GetStackSource(control.GetStackSourceRequest(name="shop"), metadata=OUTSIDER)
             for target in ("shop_web", "web", "web.1", "shop_web.1", task.id, task.id[:-1]):
                 assert await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OWNER))
                 with pytest.raises(NotFound, match="does not belong to team blog"):
@@ -104,6 +106,9 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             assert plan == await stub.PlanStack(right, metadata=READER)
             assert {change.change for change in plan.changes} == {control.CHANGE_KIND_NONE}
             await stub.ApplyStack(wrong)
+            source = control.GetStackSourceRequest(name="shop")
+            assert "hunter" in str(await stub.GetStackSource(source))
+            assert "hunter" not in str(await stub.GetStackSource(source, metadata=READER))
             for kind in (SCHEMA[each].number for each in API_KINDS):
                 view = str(await stub.List(control.ListRequest(kind=kind), metadata=READER))
                 assert "hunter" not in view

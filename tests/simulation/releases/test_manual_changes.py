@@ -9,7 +9,8 @@ import pytest
 
 from orch_manager.state.objects import copy_spec
 from orch_proto import defaults
-from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, StackEdit, UpdateRequest
+from orch_proto.objects_pb2 import Stack
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from support.simulation.cluster import service, stack
@@ -42,7 +43,10 @@ async def set_env(cluster: Cluster, *env: str) -> None:
 
 async def undone(cluster: Cluster, spec: StackSpec, *, author: str = "bob", in_editor: bool = False) -> list[str]:
     """Deploys a stack, and returns the warnings about what that undoes. The plan must have the same warnings."""
-    request = ApplyStackRequest(spec=spec, author=author, is_manual_change=in_editor)
+    request = ApplyStackRequest(spec=spec, author=author)
+    if in_editor:
+        release = cluster.store.find(Stack, name="shop")[0].current.number
+        request.edit.CopyFrom(StackEdit(release=release, current_release=release, changes_files=True))
     plan = await cluster.manager.control.stacks.plan(request)
     response = await cluster.manager.control.stacks.apply(request)
     assert plan.warnings == response.warnings
@@ -80,7 +84,7 @@ async def test_a_change_that_was_taken_back_is_forgotten(cluster: Cluster) -> No
 
 @with_payments_on
 async def test_a_deploy_from_the_editor_is_a_manual_change(cluster: Cluster) -> None:
-    """It also keeps the earlier manual changes, because the editor starts from the running stack."""
+    """It also keeps the earlier manual changes, because an edit keeps the replica counts."""
     await cluster.scale("shop_web", 2)
     for value in ("maybe", "off"):
         assert not await undone(cluster, file(f"PAYMENTS={value}", replicas=2), author="alice", in_editor=True)

@@ -153,6 +153,9 @@ class FakeControl(ControlServicer):
         async for _ in steps:
             await asyncio.sleep(0)
 
+    async def GetStackSource(self, request: Any, context: Any) -> Any:
+        return control.GetStackSourceResponse(running={"name": request.name})
+
     async def PlanStack(self, request: Any, context: Any) -> Any:
         change = control.ObjectChange(change=control.CHANGE_KIND_REPLACE, kind=OBJECT_KIND_SERVICE, name="shop_web")
         change.fields.add(path="image", old_value="web:1", new_value="web:2", restarts_tasks=True)

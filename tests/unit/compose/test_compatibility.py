@@ -134,9 +134,9 @@ def test_a_missing_secret_stops_only_a_deploy(source: str, tmp_path: Path) -> No
     """Checking a file does not need its secrets."""
     text = WEB + f"    secrets: [key]\n    build: {{secrets: [key]}}\nsecrets: {{key: {{{source}}}}}"
     model = load_model([SourceFile("a.yml", text)], LoadOptions(str(tmp_path), {}, stack="shop"))
-    assert "secrets.key" in str(build_stack(model, "", check_only=True).warnings[0])
+    assert "secrets.key" in str(build_stack(model, check_only=True).warnings[0])
     with pytest.raises(ComposeError, match=r"secrets\.key"):
-        build_stack(model, "")
+        build_stack(model)
 
 
 def test_text_that_is_not_utf8() -> None:
@@ -147,7 +147,7 @@ def test_text_that_is_not_utf8() -> None:
     loaded = load(text, files={"e": f"# {latin}\nA={latin}"}, env={"B": latin})
     assert loaded.spec.services[0].task.container.env == [f"{name}=caf\ufffd" for name in "ABC"]
     assert str(loaded.warnings[0]).startswith("a.yml:4: the text is not valid UTF-8")
-    assert loaded.source.encode()
+    assert loaded.source.compose_files[0].text
 
 
 def test_env_files_of_both_dialects() -> None:

@@ -68,7 +68,7 @@ def test_required_variable_names_file_line_and_message() -> None:
     assert service_problems("hostname: ${HOST:?give a host}") == [
         (
             "a.yml:4: services.web.hostname: the variable HOST is not set; give a host; "
-            "set it in the environment or in .env: HOST=…"
+            "set it in the environment or in .env, or store it with `orch env set STACK HOST=…`"
         )
     ]
 

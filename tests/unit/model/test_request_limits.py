@@ -168,7 +168,7 @@ def test_too_many_values_are_refused_before_parsing(monkeypatch: pytest.MonkeyPa
     for method, request in (("Control/PlanStack", nested), ("Control/Watch", control.WatchRequest(kinds=[1] * 101))):
         with pytest.raises(InvalidArgument, match="limit of 100 values"):
             parse(method, request.SerializeToString())
-    parse("Control/PlanStack", control.ApplyStackRequest(source="\x12\x00" * 1000).SerializeToString())
+    parse("Control/PlanStack", control.ApplyStackRequest(source={"directory": "\x12\x01" * 1000}).SerializeToString())
 
 
 def test_the_interceptor_checks_requests_and_stream_messages_first(tmp_path: Path) -> None:

@@ -253,7 +253,7 @@ def test_logs_carry_their_source(tmp_path: Path) -> None:
         (["--host", "tcp://x:1", "stack", "ls"], 1, "a certificate is needed"),
         (["--host", "unix:///nowhere/manager.sock", "stack", "ls"], 1, "cannot reach the manager: there is no socket"),
         (["service", "scale", "web"], 1, "SERVICE=REPLICAS"),
-        (["deploy", "/nowhere.yml"], 1, "cannot read /nowhere.yml"),
+        (["stack", "config", "/nowhere.yml"], 1, "cannot read /nowhere.yml"),
         (["logs", "x", "--since", "yesterday"], 1, "invalid time"),
         (["logs", "x", "--since", "22:00"], 1, "a local time"),
         (["logs", "x", "--since", "6h", "--until", "12h"], 1, "swap them"),

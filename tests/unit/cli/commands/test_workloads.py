@@ -166,9 +166,16 @@ def test_down_warns_about_a_name_from_an_unset_variable(tmp_path: Path, fake: Re
     assert "UNSET_PROJECT" in run(tmp_path, fake, "down", "--detach", text=text).err
 
 
+def test_down_needs_no_variables(tmp_path: Path, fake: Recording) -> None:
+    """A checkout lacks the variables that are stored with its stack."""
+    text = "name: shop\nservices: {web: {image: 'nginx:${TAG:?}'}}\n"
+    assert run(tmp_path, fake, "down", "--detach", text=text).status == 0
+    assert not fake.services()
+
+
 def test_down_asks_for_a_name_if_the_file_is_invalid(tmp_path: Path, fake: Recording) -> None:
     """Nobody has to repair a stack file in order to remove its stack."""
-    result = run(tmp_path, fake, "down", text=STACK + "nonsense: 1\n")
+    result = run(tmp_path, fake, "down", text=STACK + "nonsense: [\n")
     assert result.status == 1
     assert "`orch ls`" in result.err
 

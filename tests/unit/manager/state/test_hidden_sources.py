@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.state.volumes.options import hide_passwords
-from orch_proto.objects_pb2 import Stack, StackRelease
+from orch_manager.state.volumes.options import may_contain_password
+from orch_proto.objects_pb2 import StackRelease
 
 
 @pytest.mark.parametrize(
@@ -15,6 +15,6 @@ from orch_proto.objects_pb2 import Stack, StackRelease
 def test_the_password_of_an_unused_volume_is_hidden(options: str, *, is_hidden: bool) -> None:
     """The loader drops such a volume, so only the file has its options."""
     source = f"volumes:\n  share:\n    driver_opts: {{type: cifs, o: '{options}'}}\n"
-    stack = Stack(current=StackRelease(source=source))
-    hide_passwords(stack)
-    assert (options not in stack.current.source) == is_hidden
+    release = StackRelease()
+    release.source.compose_files.add(text=source)
+    assert may_contain_password(release) == is_hidden
