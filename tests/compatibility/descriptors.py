@@ -118,8 +118,10 @@ def _counterpart(old: _Declaration, members: list[_Declaration]) -> _Declaration
     """Returns the later declaration that decodes the values of a released one, or None."""
     # Looking for the name first finds two fields that have swapped their numbers.
     matches = [each for each in members if each.name == old.name]
-    if not matches and old.parent.removeprefix(_PACKAGE) not in READ_AS_JSON:
-        matches = [each for each in members if each.number == old.number]
+    if old.parent.removeprefix(_PACKAGE) not in READ_AS_JSON:
+        # A field that only the schema migration reads has the prefix old_, and its successor may have taken its name.
+        matches += [each for each in members if each.name == f"old_{old.name}"]
+        matches = matches or [each for each in members if each.number == old.number]
     return next((each for each in matches if (each.number, each.encoding) == (old.number, old.encoding)), None)
 
 

@@ -25,6 +25,7 @@ from orch_etcd.keyspace import end_of, put
 from orch_manager import datastores
 from orch_manager.events.derivation import EventDeriver
 from orch_manager.restore import restore
+from orch_manager.stacks.sources import read_source
 from orch_manager.state.autolock import parse_key
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import KINDS, copy_of
@@ -35,6 +36,7 @@ from orch_manager.upgrade import leases, rollouts, schema_migration, versions
 from orch_model.compatibility import PREVIOUS_RELEASE
 from orch_model.services.canary import awaits_promotion
 from orch_model.services.rollouts import update_state
+from orch_proto.control_pb2 import GetStackSourceRequest
 from orch_proto.datastore_pb2 import DatastoreSpec
 from orch_proto.objects_pb2 import (
     ROLLOUT_PHASE_CANARY,
@@ -126,6 +128,16 @@ def test_a_waiting_canary_and_a_finished_update_keep_their_state() -> None:
     assert update_state(services["shop_web"]) == UPDATE_STATE_COMPLETED
     assert services["shop_web"].rollout.phase == ROLLOUT_PHASE_SUCCEEDED
     assert not any(field.name.startswith("old_") for each in services.values() for field, _ in each.ListFields())
+
+
+def test_a_stack_file_stays_readable_but_cannot_be_edited() -> None:
+    """0.2.0 did not store the values that the file used, so loading it again could change any of them."""
+    state = schema_migration.read_migrated(backup_of(PREVIOUS).data, PREVIOUS.expected["unix_ms"])
+    stored = read_source(state, GetStackSourceRequest(name="office"), is_reader=False)
+    assert "services:" in stored.source.compose_files[0].text
+    with pytest.raises(orch.FailedPrecondition, match="orch deploy"):
+        orch.edit_stack(stored, variables={"A": "1"})
+    assert not any(release.old_source for stack in state.all(Stack) for release in (stack.current, *stack.history))
 
 
 def test_what_an_earlier_rollback_has_undone_is_marked() -> None:

@@ -42,7 +42,9 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
     """Returns a line such as ``Creating service web`` for each object that a deploy or removal changes."""
     lines = []
     for change in sorted(changes, key=_order):
-        if change.change in _VERBS:
+        if change.kind == ObjectKind.OBJECT_KIND_STACK and change.fields:
+            lines += [f"Updating variable {field.path.removeprefix('variables.')}" for field in change.fields]
+        elif change.change in _VERBS:
             verb = "Reusing" if _is_reused(change) else _VERBS[change.change]
             notes = _in_parentheses(_effect(change), change.remark)
             lines.append(f"{verb} {enum_word(ObjectKind, change.kind)} {change.name}{notes}")

@@ -21,6 +21,7 @@ MAIN_PAGES = {
     "example-traefik": "Compose files and Docker tools work",
     "https": "HTTPS is automatic",
     "releases": "releases lose no request",
+    "variables": "the stable revision keeps serving",
     "volumes": "volumes keep their data",
     "backups": "volumes are backed up",
     "standbys": "a volume can have a standby",
